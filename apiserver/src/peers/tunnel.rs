@@ -38,7 +38,7 @@ use landbridge_kvstore_server::{TUNNEL_PROTOCOL, enable_keepalive};
 use landbridge_objects::addresses::{url_host, url_port};
 use landbridge_pki::{CertificateFiles, store_name};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::client::TlsStream;
 
 pub(super) use self::fallback::Fallback;
@@ -52,11 +52,14 @@ use crate::store::{RecordView, StoreMembers};
 
 /// How long it may take to connect to an apiserver, or to open a stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(2);
-/// The pause between two attempts to open a stream, while a used offer is being replaced.
-const BUSY_PAUSE: Duration = Duration::from_millis(50);
+/// How long it may take to open a stream through a sibling or a transit cluster, which may first try
+/// an offer that is dead.
+const RELAYED_OPEN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time between two attempts to open a stream, while a used offer is being replaced.
+const BUSY_INTERVAL: Duration = Duration::from_millis(300);
 
-/// The maximum number of streams on one path to a peer. A replica of the peer needs one for the store,
-/// one for the flow relay, and a few for probes.
+/// The maximum number of streams that a replica opens to one service of a peer, and that it serves for
+/// all replicas of a peer. A replica needs one for the store, one for the flow relay, and a few for probes.
 const MAX_STREAMS: usize = 32;
 
 /// What a cluster lets its peers reach through a tunnel.
@@ -134,6 +137,7 @@ impl Tunnels {
         let deadline = Instant::now() + REPLACEMENT_TIME;
 
         loop {
+            let next_attempt = Instant::now() + BUSY_INTERVAL;
             let outcome = match kind {
                 TunnelKind::Offer => self.open_on_any_replica(target).await,
                 TunnelKind::Transit => self.open_through_transit(target).await,
@@ -142,7 +146,7 @@ impl Tunnels {
                 return outcome;
             }
 
-            sleep(BUSY_PAUSE).await;
+            sleep_until(next_attempt).await;
         }
     }
 
@@ -151,16 +155,46 @@ impl Tunnels {
     /// # Errors
     /// [`io::ErrorKind::ResourceBusy`] if no replica has an offer, but one of them expects a new offer.
     async fn open_on_any_replica(&self, target: &Target) -> io::Result<Stream> {
-        let mut outcome = self.0.offers.open(target).await;
+        let offers = &self.0.offers;
+        let local_outcome = offers.open(target).await;
+        if is_final(&local_outcome) {
+            return local_outcome;
+        }
 
-        let settings = &self.0.settings;
-        for url in settings.members.client_urls() {
-            if outcome.is_ok() || settings.own_urls.contains(&url) {
-                continue;
+        let ask_siblings = async {
+            let outcome = self.open_on_any_sibling(target, local_outcome).await;
+            if is_busy(&outcome) {
+                sleep(BUSY_INTERVAL).await;
             }
+            outcome
+        };
 
+        // An offer that reaches this replica in the meantime does not have to wait for a dead sibling.
+        tokio::select! {
+            biased;
+            connection = offers.take_next(&target.offer) => {
+                wire::open(connection, target, OPEN_TIMEOUT).await
+            }
+            outcome = ask_siblings => outcome,
+        }
+    }
+
+    /// Asks the siblings in turn. If all fail, returns the most hopeful of their errors and `outcome`.
+    async fn open_on_any_sibling(
+        &self,
+        target: &Target,
+        mut outcome: io::Result<Stream>,
+    ) -> io::Result<Stream> {
+        let settings = &self.0.settings;
+        let mut urls = settings.members.client_urls();
+        urls.retain(|url| !settings.own_urls.contains(url));
+
+        for url in urls {
             let at_sibling = self.open_through_sibling(&url, target).await;
-            if at_sibling.is_ok() || !is_busy(&outcome) {
+            if is_final(&at_sibling) {
+                return at_sibling;
+            }
+            if !is_busy(&outcome) {
                 outcome = at_sibling;
             }
         }
@@ -171,7 +205,7 @@ impl Tunnels {
         let settings = &self.0.settings;
         let certificate = &settings.admin_certificate;
         let connection = dial(url, &settings.cluster, certificate, TUNNEL_PROTOCOL).await?;
-        wire::open(connection, target).await
+        wire::open(connection, target, RELAYED_OPEN_TIMEOUT).await
     }
 
     /// Whether `url` leads to a store of this cluster. That happens if a peer's nodes have the same
@@ -183,6 +217,14 @@ impl Tunnels {
             .client_urls()
             .iter()
             .any(|own| own == url)
+    }
+}
+
+/// Whether no other offer can give a better result.
+fn is_final(outcome: &io::Result<Stream>) -> bool {
+    match outcome {
+        Ok(_) => true,
+        Err(error) => error.kind() == io::ErrorKind::PermissionDenied,
     }
 }
 
@@ -208,7 +250,7 @@ async fn dial(
 
     let connection = in_time(mutual_tls::connect(&[address], &name, Arc::new(config))).await?;
 
-    // Heartbeats end when the connection starts to carry a stream.
+    // Heartbeats stop once the connection carries a stream, so TCP has to detect a dead peer.
     let (socket, _) = connection.get_ref();
     enable_keepalive(socket)?;
     Ok(connection)

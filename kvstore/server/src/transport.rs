@@ -155,7 +155,7 @@ impl Stream {
     }
 }
 
-/// Makes the kernel close a silent connection whose other end has not responded for 150 s.
+/// Makes the kernel close a connection whose other end has acknowledged nothing for 150 s.
 ///
 /// # Errors
 /// If the kernel refuses a socket option.
@@ -164,6 +164,11 @@ pub fn enable_keepalive(tcp: &TcpStream) -> io::Result<()> {
     sockopt::set_tcp_keepidle(tcp, KEEPALIVE)?;
     sockopt::set_tcp_keepintvl(tcp, KEEPALIVE)?;
     sockopt::set_tcp_keepcnt(tcp, KEEPALIVE_PROBES)?;
+
+    // Keepalive probes are not sent while data is unacknowledged, and Linux retransmits for 15 minutes.
+    let timeout = KEEPALIVE * (KEEPALIVE_PROBES + 1);
+    let timeout_ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
+    sockopt::set_tcp_user_timeout(tcp, timeout_ms)?;
     Ok(())
 }
 

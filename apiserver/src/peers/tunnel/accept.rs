@@ -13,11 +13,11 @@ use tracing::debug;
 
 use super::transit::MAX_TRANSIT_CONNECTIONS;
 use super::wire::{self, Duplex};
-use super::{OfferName, Tunnels, lock};
+use super::{MAX_STREAMS, OfferName, Tunnels, lock};
 
-/// The maximum number of idle offers from one peer. Each of its replicas makes one, and the offers of
-/// replaced replicas stay until their heartbeats time out.
-const MAX_OFFERS: usize = 8;
+/// The maximum number of offers from one peer, idle or in use. Each of its replicas has an idle offer,
+/// and the offers of replaced replicas stay until their heartbeats time out.
+const MAX_OFFERS: usize = MAX_STREAMS + 8;
 
 /// Limits the number of connections for each key. Clones share their counts.
 #[derive(Clone)]
@@ -114,9 +114,9 @@ impl Tunnels {
         }
     }
 
-    /// Makes an offer available until a stream uses it or its connection ends.
+    /// Makes an offer available, and carries its stream, until its connection ends.
     pub(super) async fn keep_offer(self, name: OfferName, connection: impl Duplex) {
-        self.0.offers.keep(name, Box::new(connection)).await;
+        self.0.offers.keep(name, connection).await;
     }
 
     /// Lets another replica of this cluster use the offers that this replica has. Requests are not

@@ -50,7 +50,7 @@ pub(in crate::peers) struct Fallback {
     pub state: watch::Sender<PeerState>,
 }
 
-/// A working tunnel, and the stream to the peer's store that has shown that it works.
+/// A working tunnel, and the stream that was opened to test it.
 struct FoundTunnel {
     kind: TunnelKind,
     stream: Stream,
@@ -172,9 +172,9 @@ impl Fallback {
 
             let tunnels = self.tunnels.clone();
             let target = self.target(service);
-            let open_stream = first_stream.take();
+            let existing_stream = first_stream.take();
             connections.spawn(async move {
-                let stream = match open_stream {
+                let stream = match existing_stream {
                     Some(stream) => Ok(stream),
                     None => tunnels.open(kind, &target).await,
                 };

@@ -14,8 +14,8 @@ use landbridge_pki::CertificateFiles;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
-use tracing::debug;
+use tokio::time::{MissedTickBehavior, interval, sleep};
+use tracing::{debug, warn};
 
 use super::transit::{Purpose, via};
 use super::wire::{self, Duplex};
@@ -24,6 +24,8 @@ use crate::store::RecordView;
 
 /// Offers that have worked for this long count as a success, which resets the backoff.
 const STABLE_TIME: Duration = Duration::from_secs(10);
+/// The shortest time between two offers. It limits the handshakes and NAT entries that a peer can cause.
+const MIN_OFFER_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Keeps one offer open to a peer, and another one through its transit cluster.
 pub(in crate::peers) struct Offering {
@@ -61,7 +63,7 @@ impl Offering {
 
             let start = Instant::now();
             let connect = || dial(url, &self.peer, &self.certificate, TUNNEL_PROTOCOL);
-            let Err(error) = self.offer(connect, &mut streams).await;
+            let Err(error) = offer(connect, |target| self.address_of(target), &mut streams).await;
             debug!(cluster = %self.peer, url, %error, "an offer to a peer has failed");
 
             if let Some(pause) = backoff.after(start.elapsed() > STABLE_TIME) {
@@ -83,7 +85,8 @@ impl Offering {
                 while transit.is_some() {
                     let start = Instant::now();
                     let connect = || self.tunnels.dial_transit(&purpose);
-                    let Err(error) = self.offer(connect, &mut streams).await;
+                    let Err(error) =
+                        offer(connect, |target| self.address_of(target), &mut streams).await;
                     debug!(cluster = %self.peer, %error, "an offer through a transit cluster has failed");
 
                     if let Some(pause) = backoff.after(start.elapsed() > STABLE_TIME) {
@@ -101,33 +104,6 @@ impl Offering {
                     }
                 }
             }
-        }
-    }
-
-    /// Keeps one offer open until that fails. An offer that the peer uses moves to `streams`, and is
-    /// replaced at once.
-    async fn offer<C, F>(
-        &self,
-        connect: impl Fn() -> F,
-        streams: &mut JoinSet<()>,
-    ) -> io::Result<Infallible>
-    where
-        C: Duplex,
-        F: Future<Output = io::Result<C>>,
-    {
-        loop {
-            while streams.try_join_next().is_some() {}
-            if streams.len() >= MAX_STREAMS {
-                streams.join_next().await;
-            }
-
-            let mut connection = connect().await?;
-            let target = wire::wait_for_request(&mut connection).await?;
-
-            let address = self.address_of(&target);
-            streams.spawn(async move {
-                wire::respond(connection, connect_locally(address).await).await;
-            });
         }
     }
 
@@ -156,12 +132,120 @@ impl Offering {
     }
 }
 
+/// Keeps one idle offer open, and returns when connecting or waiting for a request fails. An offer that
+/// the peer uses moves to `streams`, and is replaced.
+async fn offer<C, F>(
+    connect: impl Fn() -> F,
+    address_of: impl Fn(&Target) -> Option<SocketAddr>,
+    streams: &mut JoinSet<()>,
+) -> io::Result<Infallible>
+where
+    C: Duplex,
+    F: Future<Output = io::Result<C>>,
+{
+    let mut pace = interval(MIN_OFFER_INTERVAL);
+    pace.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
+    loop {
+        while streams.try_join_next().is_some() {}
+        if streams.len() >= MAX_STREAMS {
+            warn!(
+                limit = MAX_STREAMS,
+                "a peer has too many tunnels to this replica, and gets no more until one ends"
+            );
+            streams.join_next().await;
+        }
+
+        pace.tick().await;
+        let mut connection = connect().await?;
+        let target = wire::wait_for_request(&mut connection).await?;
+
+        let address = address_of(&target);
+        streams.spawn(async move {
+            wire::respond(connection, connect_locally(address).await).await;
+        });
+    }
+}
+
 async fn connect_locally(address: Option<SocketAddr>) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(address.ok_or(io::ErrorKind::NotFound)?).await?;
+    let stream = TcpStream::connect(address.ok_or(io::ErrorKind::PermissionDenied)?).await?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
 
 fn knows_tunnels(version: &str) -> bool {
     Version::parse(version).is_some_and(Version::accepts_tunnels)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use tokio::io::{DuplexStream, duplex};
+    use tokio::net::TcpListener;
+    use tokio::sync::mpsc;
+    use tokio::time::timeout;
+
+    use super::super::OfferName;
+    use super::*;
+
+    const LONG_TIME: Duration = Duration::from_mins(1);
+
+    /// Starts to offer the store at `store`, and returns the peer's ends of the offers.
+    fn start_offering(store: Option<SocketAddr>) -> mpsc::Receiver<DuplexStream> {
+        let (sender, offers) = mpsc::channel(1);
+        let connect = move || {
+            let (near, far) = duplex(64);
+            let sent = sender.try_send(far).map_err(io::Error::other);
+            std::future::ready(sent.map(|()| near))
+        };
+
+        tokio::spawn(async move { offer(connect, |_| store, &mut JoinSet::new()).await });
+        offers
+    }
+
+    fn target() -> Target {
+        let offer = OfferName {
+            cluster: ClusterName::new("lyon").unwrap(),
+            reader: None,
+        };
+        Target {
+            offer,
+            service: Service::Store,
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_peer_cannot_use_up_offers_faster_than_their_pace() {
+        const COUNT: u32 = 100;
+        let started = tokio::time::Instant::now();
+        let mut offers = start_offering(None);
+
+        for _ in 0..=COUNT {
+            let connection = offers.recv().await.unwrap();
+            let denial = wire::open(connection, &target(), LONG_TIME).await;
+            assert_eq!(denial.unwrap_err().kind(), io::ErrorKind::PermissionDenied);
+        }
+        assert_eq!(started.elapsed(), MIN_OFFER_INTERVAL * COUNT);
+    }
+
+    #[tokio::test]
+    async fn at_the_limit_only_a_closed_stream_makes_room_for_an_offer() {
+        let store = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let mut offers = start_offering(Some(store.local_addr().unwrap()));
+
+        let mut streams = Vec::new();
+        for _ in 0..MAX_STREAMS {
+            let connection = offers.recv().await.unwrap();
+            let stream = wire::open(connection, &target(), LONG_TIME).await.unwrap();
+            streams.push((stream, store.accept().await.unwrap()));
+        }
+
+        tokio::time::pause();
+        assert!(timeout(LONG_TIME, offers.recv()).await.is_err());
+        tokio::time::resume();
+
+        streams.pop();
+        assert!(offers.recv().await.is_some());
+    }
 }

@@ -22,7 +22,7 @@ use tracing::debug;
 
 use super::accept::{Permits, run_until};
 use super::wire::{self, Duplex, Stream};
-use super::{OfferName, Target, Tunnels, dial, in_time};
+use super::{OfferName, RELAYED_OPEN_TIMEOUT, Target, Tunnels, dial, in_time};
 use crate::store::Records;
 
 /// The number of connections that one cluster may have for one of its peers. Each of its replicas
@@ -88,7 +88,8 @@ fn has_consent(peers: &Peers, [first, second]: [&ClusterName; 2]) -> bool {
 impl Tunnels {
     pub(super) async fn open_through_transit(&self, target: &Target) -> io::Result<Stream> {
         let purpose = Purpose::Read(target.offer.cluster.clone());
-        wire::open(self.dial_transit(&purpose).await?, target).await
+        let connection = self.dial_transit(&purpose).await?;
+        wire::open(connection, target, RELAYED_OPEN_TIMEOUT).await
     }
 
     /// Connects to the replica of the transit cluster that responds first.

@@ -1,11 +1,11 @@
 //! What the two ends of a tunnel connection send each other.
 //!
 //! ```text
-//! opener                           server
+//! requester                        responder
 //!   ── empty message ──►                       any number of heartbeats, while the connection is idle
 //!                     ◄── HEARTBEAT ──
 //!   ── "store.lyon" ──►                        one request
-//!                     ◄── ACCEPTED ──          or BUSY or REFUSED, which end the connection
+//!                     ◄── ACCEPTED ──          or BUSY, DENIED or FAILED, which end the connection
 //!   ◄═════════ the bytes of the stream ════►
 //! ```
 //!
@@ -16,28 +16,31 @@
 
 use std::fmt::Debug;
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
+use futures_util::future::{Either, select};
 use landbridge_kvstore_schema::ClusterName;
-use tokio::io::{
-    AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy_bidirectional_with_sizes,
-};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, split};
 use tokio::time::{Instant, interval_at, timeout};
 
 use super::{OfferName, Service, Target, in_time};
-
-const COPY_BUFFER_BYTES: usize = 64 << 10;
 
 /// Heartbeats detect dead connections, and keep their entries in NAT gateways and proxies alive.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// An idle connection is closed if its other end has been silent for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// How long a stream waits for its second direction to end. The other end may have vanished.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
+
 const HEARTBEAT: u8 = 0;
 const ACCEPTED: u8 = 1;
 /// The offers for the target have just been used, so the request is worth repeating.
 const BUSY: u8 = 2;
-const REFUSED: u8 = 3;
+/// The requester may not reach the target, so no other offer is worth trying.
+const DENIED: u8 = 3;
+const FAILED: u8 = 4;
 
 /// A connection, or the stream that it carries.
 pub(super) trait Duplex: AsyncRead + AsyncWrite + Debug + Send + Unpin + 'static {}
@@ -46,7 +49,7 @@ impl<T: AsyncRead + AsyncWrite + Debug + Send + Unpin + 'static> Duplex for T {}
 
 pub(super) type Stream = Box<dyn Duplex>;
 
-/// Keeps an idle connection alive, as its opener, until the future is dropped. The connection can
+/// Keeps an idle connection alive, as its requester, until the future is dropped. The connection can
 /// then be passed to [`open`].
 ///
 /// Returns an error as soon as the connection has failed.
@@ -76,39 +79,54 @@ pub(super) async fn keep_idle(connection: &mut impl Duplex) -> io::Error {
     }
 }
 
-/// Turns `connection` into a stream to `target`.
+/// Turns `connection` into a stream to `target`, if the other end accepts that within `limit`.
 ///
 /// # Errors
-/// [`io::ErrorKind::ResourceBusy`] if a new attempt is likely to succeed soon. Any other kind if the
-/// stream is refused, or the other end does not respond in time.
-pub(super) async fn open(mut connection: impl Duplex, target: &Target) -> io::Result<Stream> {
+/// [`io::ErrorKind::ResourceBusy`] if a new attempt is likely to succeed soon, and
+/// [`io::ErrorKind::PermissionDenied`] if no attempt will. Any other kind is about this connection.
+pub(super) async fn open(
+    mut connection: impl Duplex,
+    target: &Target,
+    limit: Duration,
+) -> io::Result<Stream> {
     let request = async {
         send_message(&mut connection, target.encode().as_bytes()).await?;
 
         loop {
             match connection.read_u8().await? {
                 HEARTBEAT => {}
-                ACCEPTED => return Ok(()),
+                ACCEPTED => return io::Result::Ok(()),
+                DENIED => return Err(io::ErrorKind::PermissionDenied.into()),
                 BUSY => return Err(io::ErrorKind::ResourceBusy.into()),
                 _ => return Err(io::ErrorKind::ConnectionRefused.into()),
             }
         }
     };
 
-    in_time(request).await?;
+    timeout(limit, request).await??;
     Ok(Box::new(connection))
 }
 
-/// Answers heartbeats until the opener asks for a stream, and returns the target of that stream.
+/// Answers heartbeats until the requester asks for a stream, and returns the target of that stream.
 ///
 /// # Errors
-/// If the connection fails or stays silent, or if the request does not name a [`Target`].
+/// If the connection fails, stays silent or has too many heartbeats, or if the request does not name
+/// a [`Target`].
 pub(super) async fn wait_for_request(connection: &mut impl Duplex) -> io::Result<Target> {
+    let started = Instant::now();
+    let mut heartbeat_count = 0;
+
     loop {
         let message = timeout(IDLE_TIMEOUT, receive_message(connection)).await??;
         if !message.is_empty() {
             return Target::decode(&message).ok_or_else(|| io::ErrorKind::InvalidData.into());
         }
+
+        // A response costs a TLS record, so heartbeats may come at most twice as fast as they should.
+        if started.elapsed() < HEARTBEAT_INTERVAL / 2 * heartbeat_count {
+            return Err(io::ErrorKind::QuotaExceeded.into());
+        }
+        heartbeat_count += 1;
 
         in_time(send(connection, &[HEARTBEAT])).await?;
     }
@@ -119,7 +137,8 @@ pub(super) async fn respond(mut connection: impl Duplex, upstream: io::Result<im
     let response = match &upstream {
         Ok(_) => ACCEPTED,
         Err(error) if error.kind() == io::ErrorKind::ResourceBusy => BUSY,
-        Err(_) => REFUSED,
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => DENIED,
+        Err(_) => FAILED,
     };
 
     if in_time(send(&mut connection, &[response])).await.is_ok()
@@ -130,11 +149,26 @@ pub(super) async fn respond(mut connection: impl Duplex, upstream: io::Result<im
 }
 
 /// Copies bytes in both directions until both are closed, or one fails.
-pub(super) async fn join(mut left: impl Duplex, mut right: impl Duplex) {
-    // The ends of the TLS session inside report errors with more context.
-    let _ =
-        copy_bidirectional_with_sizes(&mut left, &mut right, COPY_BUFFER_BYTES, COPY_BUFFER_BYTES)
-            .await;
+pub(super) async fn join(left: impl Duplex, right: impl Duplex) {
+    let (left_reader, left_writer) = split(left);
+    let (right_reader, right_writer) = split(right);
+    let rightwards = pin!(copy_and_close(left_reader, right_writer));
+    let leftwards = pin!(copy_and_close(right_reader, left_writer));
+
+    // Errors are ignored, because the ends of the TLS session inside report them with more context.
+    match select(rightwards, leftwards).await {
+        Either::Left((Ok(()), rest)) => drop(timeout(CLOSE_TIMEOUT, rest).await),
+        Either::Right((Ok(()), rest)) => drop(timeout(CLOSE_TIMEOUT, rest).await),
+        Either::Left((Err(_), _)) | Either::Right((Err(_), _)) => {}
+    }
+}
+
+async fn copy_and_close(
+    mut reader: impl AsyncRead + Unpin,
+    mut writer: impl AsyncWrite + Unpin,
+) -> io::Result<()> {
+    copy(&mut reader, &mut writer).await?;
+    writer.shutdown().await
 }
 
 /// Sends a message of at most 255 bytes.
@@ -228,7 +262,7 @@ mod tests {
             tokio::spawn(serve(far, Ok(upstream)));
 
             timeout(idle_time, keep_idle(&mut near)).await.unwrap_err();
-            let mut stream = open(near, &target()).await.unwrap();
+            let mut stream = open(near, &target(), IDLE_TIMEOUT).await.unwrap();
 
             stream.write_u8(7).await.unwrap();
             assert_eq!(store.read_u8().await.unwrap(), 7);
@@ -239,24 +273,54 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn both_ends_give_up_on_a_silent_connection() {
+        let started = Instant::now();
         let (mut near, _far) = connection();
         assert_eq!(keep_idle(&mut near).await.kind(), io::ErrorKind::TimedOut);
+        assert_eq!(started.elapsed(), IDLE_TIMEOUT);
 
         let (_near, mut far) = connection();
         let error = wait_for_request(&mut far).await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        assert_eq!(started.elapsed(), 2 * IDLE_TIMEOUT);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_heartbeats_ends_the_connection() {
+        let (mut near, mut far) = connection();
+        near.write_all(&[0; 100]).await.unwrap();
+
+        let error = wait_for_request(&mut far).await.unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::QuotaExceeded);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_half_closed_stream_delivers_the_last_response_and_then_ends() {
+        let (mut client, left) = connection();
+        let (right, mut store) = connection();
+        let joined = tokio::spawn(join(left, right));
+
+        client.shutdown().await.unwrap();
+        assert_eq!(store.read(&mut [0]).await.unwrap(), 0);
+        store.write_u8(7).await.unwrap();
+        assert_eq!(client.read_u8().await.unwrap(), 7);
+
+        timeout(2 * CLOSE_TIMEOUT, joined).await.unwrap().unwrap();
     }
 
     #[tokio::test]
-    async fn the_opener_learns_whether_to_try_again() {
+    async fn the_requester_learns_whether_to_try_again() {
         for (cause, seen) in [
             (io::ErrorKind::ResourceBusy, io::ErrorKind::ResourceBusy),
+            (
+                io::ErrorKind::PermissionDenied,
+                io::ErrorKind::PermissionDenied,
+            ),
             (io::ErrorKind::NotFound, io::ErrorKind::ConnectionRefused),
         ] {
             let (near, far) = connection();
             tokio::spawn(serve(far, Err(cause.into())));
 
-            let error = open(near, &target()).await.err().unwrap();
+            let error = open(near, &target(), IDLE_TIMEOUT).await.err().unwrap();
             assert_eq!(error.kind(), seen);
         }
     }
