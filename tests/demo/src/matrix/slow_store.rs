@@ -19,8 +19,8 @@ pub(super) const BACKLOG_WORDS: &[&str] = &["cluster b is syncing", "updates to 
 /// The key with which cluster a tells its agents that the records of cluster b are outdated.
 const STALE_PEER_KEY: &str = "landbridge/local/stale-peers/b";
 
-/// The bandwidth from the store of cluster b to cluster a. A page of the default size takes far longer than the request timeout.
-const STORE_BANDWIDTH: &str = "128kbit";
+/// The bandwidth for each reader of the store of cluster b. A page of the default size takes far longer than the request timeout.
+const READER_KBIT_PER_SECOND: u32 = 128;
 /// With about 4 kB for each service, the listing takes three minutes. The fault cannot last longer than that.
 const SERVICE_COUNT: usize = 700;
 /// A batch of this many services takes about 3 s, so the watch keeps receiving messages and does not time out.
@@ -169,10 +169,14 @@ fn limit_store_bandwidth(scene: &Scene) -> Result<()> {
     let subnet = scene.addresses(Backend::B)?.outside_subnet();
     let port_field = scene.store_port_field();
 
+    // Behind firewalls, cluster c reads the same store through cluster a, and so shares the link.
+    let reader_count = if scene.layout.is_some() { 2 } else { 1 };
+    let kbit_per_second = reader_count * READER_KBIT_PER_SECOND;
+
     scene.lab.host(ROUTER)?.shell(&format!(
         "tc qdisc add dev {interface} root handle 1: htb
          tc class add dev {interface} parent 1: classid 1:1 htb rate 1mbit
-         tc qdisc add dev {interface} parent 1:1 tbf rate {STORE_BANDWIDTH} burst 4k latency 300ms
+         tc qdisc add dev {interface} parent 1:1 tbf rate {kbit_per_second}kbit burst 4k latency 300ms
          tc filter add dev {interface} parent 1: protocol ip u32 \
             match ip src {subnet} match ip {port_field} 2379 0xffff flowid 1:1"
     ))?;
