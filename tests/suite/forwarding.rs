@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use landbridge_demo::{Site, Sites};
+use landbridge_demo::{Site, Sites, forwarded_bytes};
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{
     ClusterAddresses, Flags, Impairment, LabName, LabSpec, WAIT_TIMEOUT, wait_until,
@@ -88,12 +88,7 @@ impl SiteScene {
 
     /// Returns the bytes that a node has forwarded from one cluster to another.
     fn forwarded_bytes(&self, node: &str, from: &str, to: &str) -> u64 {
-        let name = format!(
-            "landbridge_agent_forwarded_bytes_total{{from_cluster=\"{from}\",to_cluster=\"{to}\"}} "
-        );
-        let metrics = self.metrics(node);
-        let value = metrics.lines().find_map(|line| line.strip_prefix(&name));
-        value.map_or(0, |value| value.parse().unwrap())
+        forwarded_bytes(&self.metrics(node), from, to).unwrap()
     }
 
     /// Runs `work` while a node has no network.
@@ -296,15 +291,13 @@ mod full {
         let traffic = scene.secret_traffic("a1", "b1");
         scene.assert_exit("connect a b --no-via", 1, "neither cluster can connect");
 
-        scene.shell(
-            "wan",
-            "nft 'table ip lossy { chain f { type filter hook forward priority -10;
-                ip saddr 198.18.1.0/24 ip daddr 198.18.2.0/24 numgen random mod 4 0 drop; }; }'",
-        );
+        let firewall = &scene.fixture.firewall;
+        let clusters = ["a", "b"].map(|cluster| scene.addresses(cluster));
+        firewall.lose_packets(clusters, 25).unwrap();
         scene.expect_exit("status", 3, "takes a detour through cluster c");
         traffic.assert_flows();
 
-        scene.shell("wan", "nft delete table ip lossy");
+        firewall.mend().unwrap();
         scene.expect_exit("status", 0, "border nodes, else via c");
         traffic.assert_flows();
     }
@@ -394,10 +387,27 @@ mod full {
             }
         }
 
+        // Large records cannot pass that uplink, and cluster b has to learn the next annotation.
+        scene.shell(
+            "wan",
+            "ip route replace 198.18.2.1 via 172.30.2.1 dev b onlink",
+        );
+
         // A wrong annotation does not take a working link down.
         scene.expect_exit("status b", 0, "");
         annotate("198.18.1.101");
         traffic.assert_flows();
+
+        // The site then really gets that public address, and loses the old one.
+        scene.shell(
+            "wan",
+            "nft 'table ip shared {
+                chain in { ip daddr 198.18.1.101 udp dport 4502 dnat to 198.18.1.2:51873;
+                           ip daddr 198.18.1.101 udp dport 4503 dnat to 198.18.1.3:51873; };
+                chain gone { type filter hook forward priority -10; ct original ip daddr 198.18.1.100 drop; }; }'",
+        );
+        traffic.assert_flows();
+        scene.expect_exit("status b", 0, "");
     }
 
     #[test]

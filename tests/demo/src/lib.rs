@@ -38,7 +38,7 @@ pub use crate::map::Map;
 pub use crate::mesh::{Load, Mesh, WEB_PORT};
 pub use crate::outage::Outage;
 pub use crate::requests::{Answer, Request, Requests};
-pub use crate::sites::{Site, Sites};
+pub use crate::sites::{Site, Sites, forwarded_bytes};
 pub use crate::vpn::{VpnKind, move_node_to_vpn};
 
 /// Try Landbridge on this machine, without Kubernetes

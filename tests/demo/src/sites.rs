@@ -148,3 +148,15 @@ impl Sites {
         Ok((Self { third, firewall }, mesh))
     }
 }
+
+/// Returns the bytes that a node has forwarded from one cluster to another, given its agent's metrics.
+///
+/// # Errors
+/// If the sample is not a number.
+pub fn forwarded_bytes(metrics: &str, from: &str, to: &str) -> Result<u64> {
+    let sample = format!(
+        r#"landbridge_agent_forwarded_bytes_total{{from_cluster="{from}",to_cluster="{to}"}} "#
+    );
+    let value = metrics.lines().find_map(|line| line.strip_prefix(&sample));
+    Ok(value.unwrap_or("0").parse()?)
+}

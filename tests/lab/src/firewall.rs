@@ -19,9 +19,12 @@ table inet firewall {
 
     chain zone { type filter hook prerouting priority -250; }
 
+    chain lossy {}
+
     chain forward {
         type filter hook forward priority filter; policy drop;
         ip saddr . ip daddr @cut drop
+        jump lossy
         ct state established,related accept
         ip daddr . meta l4proto . th dport @open accept
     }
@@ -93,12 +96,28 @@ impl Firewall {
         ))
     }
 
-    /// Ends all cuts.
+    /// Drops `percent` of the packets between two clusters, at random and in both directions.
+    ///
+    /// # Errors
+    /// See [`Firewall`].
+    pub fn lose_packets(
+        &self,
+        clusters: [ClusterAddresses; 2],
+        percent: u8,
+    ) -> Result<(), LabError> {
+        let [first, second] = clusters.map(ClusterAddresses::outside_subnet);
+        self.apply(&format!(
+            "add rule inet firewall lossy ip saddr . ip daddr {{ {first} . {second}, {second} . {first} }} \
+             numgen random mod 100 < {percent} drop"
+        ))
+    }
+
+    /// Ends all cuts and all packet loss.
     ///
     /// # Errors
     /// See [`Firewall`].
     pub fn mend(&self) -> Result<(), LabError> {
-        self.apply("flush set inet firewall cut")
+        self.apply("flush set inet firewall cut; flush chain inet firewall lossy")
     }
 
     /// Forgets all UDP mappings once, as a router does when it restarts. Each flow gets another port.

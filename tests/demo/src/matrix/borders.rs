@@ -6,8 +6,8 @@ use landbridge_lab::{Impairment, WAIT_TIMEOUT, try_wait_until};
 use super::Addresses;
 use super::clients::Backend::{A, B};
 use super::scene::{Scene, Setup, items};
-use crate::Site;
 use crate::layer7::Client;
+use crate::{Site, forwarded_bytes};
 
 /// Where an agent serves its metrics.
 const METRICS_ADDRESS: &str = "127.0.0.1:9962";
@@ -51,24 +51,41 @@ const DETOUR: Layout = Layout {
     ],
     transit: "c",
 };
-const DETOUR_BORDERS: [&str; 2] = ["b2", "b3"];
+pub(super) const DETOUR_BORDERS: [&str; 2] = ["b2", "b3"];
+
+/// Cluster a reaches the backend in b only through the two border nodes of cluster c, which have no pods.
+const TRANSIT: Layout = Layout {
+    sites: [
+        Site::closed(2),
+        Site::closed(1),
+        Site {
+            nodes: 3,
+            borders: &[2, 3],
+            has_open_store: true,
+        },
+    ],
+    transit: "c",
+};
+pub(super) const TRANSIT_BORDERS: [&str; 2] = ["c2", "c3"];
 
 impl Layout {
     /// Returns `None` if the clusters have no firewalls.
     pub(super) fn of(setup: Setup, addresses: Addresses) -> Option<Self> {
         match (setup, addresses) {
             (Setup::Detour, _) => Some(DETOUR),
+            (Setup::Transit, _) => Some(TRANSIT),
             (_, Addresses::Firewalled) => Some(FIREWALLED),
             (_, Addresses::Distinct | Addresses::Equal) => None,
         }
     }
 }
 
-/// Unplugs the border node of cluster b that has carried the most traffic from cluster a.
-pub(super) fn unplug_busiest_border(scene: &Scene) -> Result<()> {
+/// Unplugs the border node that has carried the most traffic from cluster a to cluster b.
+pub(super) fn unplug_busiest_border(scene: &Scene, borders: [&str; 2]) -> Result<()> {
     let mut loads = Vec::new();
-    for border in DETOUR_BORDERS {
-        loads.push((forwarded_bytes(scene, border)?, border));
+    for border in borders {
+        let metrics = metrics_of(scene, border)?;
+        loads.push((forwarded_bytes(&metrics, "a", "b")?, border));
     }
 
     let (_, busiest) = loads.into_iter().max().context("there is no border")?;
@@ -76,21 +93,32 @@ pub(super) fn unplug_busiest_border(scene: &Scene) -> Result<()> {
     Ok(())
 }
 
-pub(super) fn plug_in_borders(scene: &Scene) -> Result<()> {
-    for border in DETOUR_BORDERS {
+pub(super) fn plug_in_borders(scene: &Scene, borders: [&str; 2]) -> Result<()> {
+    for border in borders {
         scene.lab.link(border)?.clear()?;
     }
     Ok(())
 }
 
-fn forwarded_bytes(scene: &Scene, node: &str) -> Result<u64> {
-    const SAMPLE: &str =
-        r#"landbridge_agent_forwarded_bytes_total{from_cluster="a",to_cluster="b"} "#;
+pub(super) fn unplug_transit_cluster(scene: &Scene) -> Result<()> {
+    scene.lab.link(DETOUR.transit)?.set_both(Impairment::CUT)?;
+    Ok(())
+}
 
+pub(super) fn plug_in_transit_cluster(scene: &Scene) -> Result<()> {
+    scene.lab.link(DETOUR.transit)?.clear()?;
+    Ok(())
+}
+
+fn metrics_of(scene: &Scene, node: &str) -> Result<String> {
     let mut client = Client::connect(&scene.lab.host(node)?, METRICS_ADDRESS.parse()?)?;
-    let metrics = client.ask("GET /metrics")?.body;
-    let value = metrics.lines().find_map(|line| line.strip_prefix(SAMPLE));
-    Ok(value.unwrap_or("0").parse()?)
+    Ok(client.ask("GET /metrics")?.body)
+}
+
+pub(super) fn make_direct_path_lossy(scene: &Scene) -> Result<()> {
+    let firewall = scene.firewall.as_ref().context("there is no firewall")?;
+    let clusters = [scene.addresses(A)?, scene.addresses(B)?];
+    Ok(firewall.lose_packets(clusters, 30)?)
 }
 
 pub(super) fn cut_direct_path(scene: &Scene) -> Result<()> {
@@ -98,7 +126,7 @@ pub(super) fn cut_direct_path(scene: &Scene) -> Result<()> {
     Ok(firewall.cut([scene.addresses(A)?, scene.addresses(B)?])?)
 }
 
-/// Ends the cut, and waits until the traffic has left the transit cluster.
+/// Ends the cut or the packet loss, and waits until the traffic has left the transit cluster.
 pub(super) fn mend_direct_path(scene: &Scene) -> Result<()> {
     let firewall = scene.firewall.as_ref().context("there is no firewall")?;
     firewall.mend()?;

@@ -145,16 +145,17 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         | Fault::Partition
         | Fault::OneWayPartition
         | Fault::DeadApiserver
-        | Fault::CutOffWithoutStore => {
+        | Fault::CutOffWithoutStore
+        | Fault::LostTransitCluster => {
             if has_retries {
                 recovers(
                     RETRY_DEADLINE,
-                    "A request that is already on its way to cluster b is lost.",
+                    "A request that is already on its way to the unreachable cluster is lost.",
                 )
             } else {
                 recovers(
                     EJECTION_DEADLINE,
-                    "These clients get no connection retry, so they use cluster b until the health probes have failed.",
+                    "These clients get no connection retry, so they use the unreachable cluster until the health probes have failed.",
                 )
             }
         }
@@ -199,9 +200,17 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             RETRY_DEADLINE,
             "Neighbours send packets to the old MAC address until the new address is announced.",
         ),
-        Fault::LostBorderNode | Fault::CutDirectPath if client.protocol.is_udp() => recovers(
-            RETRY_DEADLINE,
-            "Datagrams are lost until the forwarders have chosen another link.",
+        Fault::LostBorderNode | Fault::LostTransitBorder | Fault::CutDirectPath
+            if client.protocol.is_udp() =>
+        {
+            recovers(
+                RETRY_DEADLINE,
+                "Datagrams are lost until the forwarders have chosen another link.",
+            )
+        }
+        Fault::LossyDirectPath => recovers(
+            RESTART_DEADLINE,
+            "The forwarders need several losses to tell a lossy link from a single lost packet.",
         ),
         Fault::ReplacedNode => recovers(
             RESTART_DEADLINE,
@@ -290,6 +299,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         | Fault::HangingProxy
         | Fault::LostCertificates
         | Fault::LostBorderNode
+        | Fault::LostTransitBorder
         | Fault::CutDirectPath
         | Fault::DeadServerProxy
         | Fault::DeadClientProxy => Expectation::Unaffected,
@@ -308,6 +318,17 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         backends,
         ending,
         reason,
+    };
+    let unreachable = |backends| {
+        if is_only_forwarded {
+            interrupted(backends, Ending::ErrorOrSilence, NO_SOCKET_TO_RESET)
+        } else {
+            interrupted(
+                backends,
+                Ending::Error,
+                "An open connection cannot move. It is reset once its node has not answered the health probes for 5 s.",
+            )
+        }
     };
 
     match fault {
@@ -336,17 +357,8 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::DeadApiserver
         | Fault::CutOffWithoutStore
         | Fault::RebootedNode
-        | Fault::ReplacedNode => {
-            if is_only_forwarded {
-                interrupted(&[B], Ending::ErrorOrSilence, NO_SOCKET_TO_RESET)
-            } else {
-                interrupted(
-                    &[B],
-                    Ending::Error,
-                    "An open connection cannot move. It is reset once its node has not answered the health probes for 5 s.",
-                )
-            }
-        }
+        | Fault::ReplacedNode => unreachable(&[B]),
+        Fault::LostTransitCluster => unreachable(&[C]),
         Fault::FlappingLink | Fault::VpnUplink if is_only_forwarded => {
             interrupted(&[B], Ending::PossibleSilence, RETRANSMISSIONS)
         }
@@ -365,7 +377,9 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
             Ending::PossibleError,
             "The backends of the old cluster are removed before the new cluster is connected.",
         ),
-        Fault::LossyLink => interrupted(&[B], Ending::PossibleSilence, RETRANSMISSIONS),
+        Fault::LossyLink | Fault::LossyDirectPath => {
+            interrupted(&[B], Ending::PossibleSilence, RETRANSMISSIONS)
+        }
         Fault::HangingWireguard | Fault::HangingWireguardWithoutStore => interrupted(
             &[B, C],
             Ending::PossibleError,
@@ -428,6 +442,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::HangingProxy
         | Fault::LostCertificates
         | Fault::LostBorderNode
+        | Fault::LostTransitBorder
         | Fault::CutDirectPath
         | Fault::DeadServerProxy
         | Fault::DeadClientProxy => Expectation::Unaffected,
@@ -484,7 +499,14 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
             ..node_problem(&["M0306", "b1"], &[B])
         },
         Fault::LostBorderNode => node_problem(&["M0321", "border node b", "down"], &[]),
-        Fault::CutDirectPath => node_problem(&["M0321", "detour through cluster c"], &[]),
+        Fault::LostTransitBorder => node_problem(&["M0321", "border node c", "down"], &[]),
+        Fault::CutDirectPath | Fault::LossyDirectPath => {
+            node_problem(&["M0321", "detour through cluster c"], &[])
+        }
+        Fault::LostTransitCluster => Diagnosis {
+            unreachable: Some(C),
+            ..node_problem(&["M0306", "c1"], &[C])
+        },
         Fault::ManyGateways => node_problem(&["Gateway aaa/", "budget"], &[]),
         Fault::ExhaustedQuota => {
             node_problem(&["outgoing connections", "namespace aaa", "quota"], &[])

@@ -11,6 +11,7 @@ use landbridge_lab::requirement::Requirement;
 use landbridge_lab::{Impairment, Share, WAIT_TIMEOUT, try_wait_until};
 use rustix::process::{Signal, kill_process};
 
+use super::borders::{DETOUR_BORDERS, TRANSIT_BORDERS};
 use super::clients::{Backend, Client};
 use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
 use super::scene::{AGENT, CLIENT_NODE, PROXY, ROUTER, Scene, Setup, WIREGUARD};
@@ -140,6 +141,12 @@ pub enum Fault {
     LostBorderNode,
     /// Behind firewalls, the direct path between clusters a and b is cut. Cluster c is their transit cluster
     CutDirectPath,
+    /// Behind firewalls, the direct path between clusters a and b loses 30 % of its packets. Cluster c is their transit cluster
+    LossyDirectPath,
+    /// Behind firewalls, cluster c loses its network. It is the transit cluster of a and b, whose direct path still works
+    LostTransitCluster,
+    /// Clusters a and b reach each other only through cluster c, whose busiest border node loses its network
+    LostTransitBorder,
 }
 
 /// Whether a lab can be used for the next fault.
@@ -182,7 +189,11 @@ impl Fault {
             Self::ReusedAddressDirectPeers => Setup::DirectPeers,
             Self::RemovedFilters => Setup::TcFilters,
             Self::RemovedQdiscs => Setup::BandwidthManager,
-            Self::LostBorderNode | Self::CutDirectPath => Setup::Detour,
+            Self::LostBorderNode
+            | Self::CutDirectPath
+            | Self::LossyDirectPath
+            | Self::LostTransitCluster => Setup::Detour,
+            Self::LostTransitBorder => Setup::Transit,
             _ => Setup::Default,
         }
     }
@@ -227,7 +238,10 @@ impl Fault {
             Self::DeletedBackend => scene.delete_backend(Backend::B)?,
             Self::CutOffCluster => impair_uplink(scene, Impairment::CUT)?,
             Self::Partition | Self::OneWayPartition => self.change_blackholes(scene, "add")?,
-            Self::LostBorderNode => borders::unplug_busiest_border(scene)?,
+            Self::LostBorderNode => borders::unplug_busiest_border(scene, DETOUR_BORDERS)?,
+            Self::LostTransitBorder => borders::unplug_busiest_border(scene, TRANSIT_BORDERS)?,
+            Self::LostTransitCluster => borders::unplug_transit_cluster(scene)?,
+            Self::LossyDirectPath => borders::make_direct_path_lossy(scene)?,
             Self::CutDirectPath => borders::cut_direct_path(scene)?,
             Self::LossyLink => {
                 let lossy = Impairment {
@@ -374,8 +388,10 @@ impl Fault {
                 scene.wait_until_gateway_is_on_client_node()?;
                 interfaces::toggle_mac_address(scene)?;
             }
-            Self::LostBorderNode => borders::plug_in_borders(scene)?,
-            Self::CutDirectPath => borders::mend_direct_path(scene)?,
+            Self::LostBorderNode => borders::plug_in_borders(scene, DETOUR_BORDERS)?,
+            Self::LostTransitBorder => borders::plug_in_borders(scene, TRANSIT_BORDERS)?,
+            Self::LostTransitCluster => borders::plug_in_transit_cluster(scene)?,
+            Self::CutDirectPath | Self::LossyDirectPath => borders::mend_direct_path(scene)?,
             Self::Drain => scene.operate(&["undrain", "b"])?,
             Self::LabelChange => scene.label_client(ADMIN_LABELS)?,
             Self::DeadServerProxy | Self::LostCertificates => {

@@ -49,6 +49,8 @@ pub(super) enum Setup {
     BandwidthManager,
     /// The clusters are behind firewalls, and cluster c is the transit cluster between a and b.
     Detour,
+    /// The same, but without a direct path between a and b.
+    Transit,
 }
 
 pub(super) struct Scene {
@@ -482,7 +484,7 @@ fn start_cluster(
     let mut agent_flags = vec!["--wireguard", "user-space", "--dsr-clusters", dsr_clusters];
     let mut apiserver_flags = vec!["--external-ip-cidr", EXTERNAL_IP_CIDRS];
     match setup {
-        Setup::Default | Setup::Detour => {}
+        Setup::Default | Setup::Detour | Setup::Transit => {}
         Setup::DirectPeers => {
             agent_flags.push("--direct-peers");
             apiserver_flags.push("--direct-peers");
