@@ -182,7 +182,7 @@ fn a_cluster_that_only_dials_out_survives_the_loss_of_each_border_node() {
 #[test]
 fn two_closed_clusters_meet_in_a_transit_cluster_that_has_agreed() {
     let sites = [Site::closed(1), Site::closed(1), HUB];
-    let Some(scene) = SiteScene::start("transit", &sites) else {
+    let Some(mut scene) = SiteScene::start("transit", &sites) else {
         return;
     };
     scene.assert_exit("connect a b --via c", 1, "cluster c is not connected to a");
@@ -221,6 +221,10 @@ fn two_closed_clusters_meet_in_a_transit_cluster_that_has_agreed() {
     scene.expect_exit("status a", 3, "the transit cluster c offers no path");
     scene.expect("peers a", "a b unreachable");
     scene.assert_exit("transit allow c a b", 0, "now allows");
+    scene.expect_exit("status", 0, "via c");
+
+    let transit = scene.fixture.third.as_mut().unwrap();
+    transit.restart_apiserver().unwrap();
     scene.expect_exit("status", 0, "via c");
 
     scene.secret_traffic("b1", "a1").assert_flows();

@@ -36,6 +36,12 @@ const MAX_RETRY_INTERVAL: Duration = Duration::from_secs(15);
 /// How much later than the peer's own offer the transit cluster is tried. The two overlap, because an
 /// offer over a broken path fails only with a timeout.
 const TRANSIT_DELAY: Duration = Duration::from_millis(300);
+/// How much longer than a tunnel a direct connection may take to respond, and still be preferred at
+/// once. Behind a firewall, it fails only with a timeout.
+const DIRECT_HEAD_START: Duration = Duration::from_millis(500);
+/// How long a tunnel stays in use although it does not work. If a replica or a transit cluster only
+/// restarts, the clients then reconnect without first waiting for direct connections to time out.
+const OUTAGE_TOLERANCE: Duration = Duration::from_secs(10);
 /// How often direct connections are tried while a tunnel is in use.
 const RETURN_INTERVAL: Duration = Duration::from_secs(15);
 
@@ -111,17 +117,32 @@ impl Fallback {
         select_ok(attempts).await.ok().map(|(found, _)| found)
     }
 
-    async fn has_working_offer(&self) -> bool {
+    async fn can_open(&self, kind: TunnelKind) -> bool {
         let store = self.target(Service::Store);
-        self.tunnels.open(TunnelKind::Offer, &store).await.is_ok()
+        self.tunnels.open(kind, &store).await.is_ok()
+    }
+
+    /// Whether the store responds through `tunnel`, but not directly. After a restart of the peer, both
+    /// ways come back at about the same time.
+    async fn is_only_way(&self, tunnel: &[String]) -> bool {
+        let is_tunnel_working = async {
+            let is_working = self.responds(tunnel).await;
+            if is_working {
+                sleep(DIRECT_HEAD_START).await;
+            }
+            is_working
+        };
+
+        // The pattern disables its branch if the direct probe fails.
+        tokio::select! {
+            true = self.responds_directly() => false,
+            is_working = is_tunnel_working => is_working,
+        }
     }
 
     async fn use_while_needed(&self, kind: TunnelKind, url: String, relay_address: SocketAddr) {
-        // After a restart of the peer, both ways come back at about the same time.
         let tunnel = [url];
-        let (is_tunnel_working, is_direct_working) =
-            tokio::join!(self.responds(&tunnel), self.responds_directly());
-        if !is_tunnel_working || is_direct_working {
+        if !self.is_only_way(&tunnel).await {
             return;
         }
 
@@ -140,14 +161,29 @@ impl Fallback {
                 return;
             }
 
-            if kind == TunnelKind::Transit && self.has_working_offer().await {
+            if kind == TunnelKind::Transit && self.can_open(TunnelKind::Offer).await {
                 info!(cluster = %self.peer, "the peer's store no longer needs the transit cluster");
                 return;
             }
 
+            let outage_start = self
+                .state
+                .borrow()
+                .outage
+                .as_ref()
+                .map(|outage| outage.since);
+            let Some(outage_start) = outage_start else {
+                continue;
+            };
+            if self.responds(&tunnel).await {
+                continue;
+            }
+
             // Without a working way, errors should name the addresses that an operator knows.
-            let has_outage = self.state.borrow().outage.is_some();
-            if has_outage && !self.responds(&tunnel).await {
+            if outage_start.elapsed() >= OUTAGE_TOLERANCE {
+                return;
+            }
+            if kind == TunnelKind::Offer && self.can_open(TunnelKind::Transit).await {
                 return;
             }
         }
