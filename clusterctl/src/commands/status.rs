@@ -327,15 +327,27 @@ fn warning_lines(answers: &Answers) -> Vec<String> {
         ));
     }
 
-    for cluster in &answers.clusters {
-        let name = escaped(&cluster.cluster);
-        for warning in cluster.warnings.iter().take(MAX_OF_A_KIND) {
-            lines.push(format!(
-                "{} cluster {name}: {}",
-                Mark::Warning,
-                escaped(warning)
-            ));
-        }
+    lines.extend(answers.clusters.iter().flat_map(warnings_of));
+    lines
+}
+
+fn warnings_of(cluster: &GetStatusResponse) -> Vec<String> {
+    const MAX_WARNINGS: usize = 10;
+
+    let name = escaped(&cluster.cluster);
+    let mut lines = Vec::new();
+    for warning in cluster.warnings.iter().take(MAX_WARNINGS) {
+        lines.push(format!(
+            "{} cluster {name}: {}",
+            Mark::Warning,
+            escaped(warning)
+        ));
+    }
+
+    if let Some(omitted_count @ 1..) = cluster.warnings.len().checked_sub(MAX_WARNINGS) {
+        lines.push(format!(
+            "  and {omitted_count} more: clusterctl status {name} -o json"
+        ));
     }
     lines
 }
@@ -401,6 +413,19 @@ mod tests {
                 .collect(),
             ..GetStatusResponse::default()
         }
+    }
+
+    #[test]
+    fn no_warning_is_left_out_silently() {
+        let lines = |count| {
+            warnings_of(&GetStatusResponse {
+                warnings: vec!["a program has crashed".to_owned(); count],
+                ..cluster(&[])
+            })
+        };
+
+        assert_eq!(lines(4).len(), 4);
+        assert!(lines(12).last().unwrap().contains("and 2 more"));
     }
 
     #[test]
