@@ -1,6 +1,7 @@
 //! Describes the paths through border nodes and transit clusters, and what is wrong with them.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use landbridge_api::admin::{self, LinkForwarding};
@@ -244,6 +245,8 @@ fn describe(fault: LinkFault) -> String {
 /// Returns warnings about the labels of the border nodes, and about peers that do not use them.
 pub(super) fn warnings(snapshot: &StatusSnapshot) -> Vec<String> {
     let mut warnings = label_warnings(snapshot);
+    warnings.extend(shared_addresses(snapshot));
+
     let borders: Vec<_> = border_nodes(snapshot).collect();
     let peers = || {
         snapshot
@@ -271,6 +274,30 @@ pub(super) fn warnings(snapshot: &StatusSnapshot) -> Vec<String> {
         }
     }
     warnings
+}
+
+/// Warns of border nodes with the same public address and port, at which peers reach only one of them.
+fn shared_addresses(snapshot: &StatusSnapshot) -> Vec<String> {
+    let mut nodes_by_endpoint: BTreeMap<SocketAddr, BTreeSet<&ObjectName>> = BTreeMap::new();
+    for node in border_nodes(snapshot) {
+        for endpoint in node.wireguard_endpoints() {
+            nodes_by_endpoint
+                .entry(endpoint)
+                .or_default()
+                .insert(&node.name);
+        }
+    }
+    nodes_by_endpoint.retain(|_, names| names.len() > 1);
+
+    let warning = |(endpoint, names): (SocketAddr, BTreeSet<&ObjectName>)| {
+        Some(format!(
+            "{}: these border nodes share the public address {} and its port, so only one of them can be reached; \
+             give each its own port in the annotation landbridge.io/public-address",
+            nodes(&names)?,
+            endpoint.ip()
+        ))
+    };
+    nodes_by_endpoint.into_iter().filter_map(warning).collect()
 }
 
 fn label_warnings(snapshot: &StatusSnapshot) -> Vec<String> {

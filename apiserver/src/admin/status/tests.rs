@@ -625,3 +625,24 @@ fn a_direct_path_is_a_problem_only_if_it_has_worked_or_is_the_only_path() {
         );
     }
 }
+
+#[test]
+fn border_nodes_need_addresses_or_ports_of_their_own() {
+    for (second_endpoint, has_warning) in [
+        ("203.0.113.7:51871", true),
+        ("203.0.113.7:51874", false),
+        ("203.0.113.8:51871", false),
+    ] {
+        let mut snapshot = snapshot();
+        for (node_name, endpoint) in [("n1", "203.0.113.7:51871"), ("n2", second_endpoint)] {
+            let mut border = node(node_name, "172.30.1.1", "10.1.1.0/24");
+            border.mark_as_border();
+            border.set_wireguard_endpoints(&[endpoint.parse().unwrap()]);
+            snapshot.nodes.insert(name(node_name), border);
+        }
+
+        let warnings = forwarding::warnings(&snapshot).concat();
+        let is_reported = warnings.contains("share the public address 203.0.113.7");
+        assert_eq!(is_reported, has_warning, "{warnings}");
+    }
+}
