@@ -532,6 +532,10 @@ mod full {
         scene.assert_exit(&drill("--cut-direct b:a"), 0, "the direct path");
         assert!(scene.forwarded_bytes("c1", "b", "a") > before + 10_000);
         scene.expect_exit("status", 0, "border nodes, else via c");
+
+        scene.cut_direct_path();
+        scene.expect_exit("status b", 3, "takes a detour through cluster c");
+        scene.expect_exit(&drill("--cut-direct b:a"), 1, "nothing to cut");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use landbridge_kvstore_schema::IpPrefix;
 use landbridge_output::{Mark, eprintln, escaped};
 use tonic::Code;
 
-use super::fault::{DrillFault, KnownCluster, Place, Where};
+use super::fault::{DrillFault, KnownCluster, Link, Place, Where};
 use super::lease::Lease;
 use super::load::TargetNode;
 use super::lost_paths::lost_paths;
@@ -104,6 +104,7 @@ impl Plan {
         for member in &mesh.members {
             let status = self::status(&mesh, &member.name).await?;
             check_border_node(&fault, &status)?;
+            check_direct_path(&fault, &status)?;
             dangers.extend(lost_paths(&fault, &status));
         }
         if dangers.is_empty() || force {
@@ -139,6 +140,27 @@ fn check_border_node(fault: &DrillFault, status: &GetStatusResponse) -> anyhow::
             "{}/{} is not a border node; `clusterctl nodes -o wide` lists them",
             escaped(cluster),
             escaped(node)
+        );
+    }
+    Ok(())
+}
+
+/// Fails if the fault cuts a direct path that carries no traffic, because the drill would prove nothing.
+fn check_direct_path(fault: &DrillFault, status: &GetStatusResponse) -> anyhow::Result<()> {
+    let DrillFault::DirectPath(Link { from, to }) = fault else {
+        return Ok(());
+    };
+    if *from != status.cluster {
+        return Ok(());
+    }
+
+    let link = status.links.iter().find(|link| link.cluster == *to);
+    let forwarding = link.and_then(|link| link.forwarding.as_ref());
+    if forwarding.is_some_and(|forwarding| forwarding.direct_paths == 0) {
+        bail!(
+            "no traffic between {} and {} takes a direct path, so there is nothing to cut; `clusterctl status` shows their route",
+            escaped(from),
+            escaped(to)
         );
     }
     Ok(())
