@@ -217,6 +217,10 @@ fn two_closed_clusters_meet_in_a_transit_cluster_that_has_agreed() {
     scene.assert_exit("connect a b --no-via", 1, "neither cluster can connect");
     scene.assert_exit("connect a b --encryption off", 1, "is not encrypted");
 
+    scene.assert_exit("connect a b --via a", 1, "--via needs a third cluster");
+    scene.assert_exit("connect a b --via typo", 1, "its peers are b, c");
+    scene.assert_exit("transit allow c a a", 1, "a is named twice");
+
     scene.assert_exit("transit revoke c a b", 0, "no longer allows");
     scene.expect_exit("status a", 3, "the transit cluster c offers no path");
     scene.expect("peers a", "a b unreachable");

@@ -19,6 +19,8 @@ pub enum ForwardingError {
     Unencrypted,
     #[error("cluster {peer} cannot be its own transit cluster; name a third cluster")]
     OwnTransit { peer: ClusterName },
+    #[error("transit is between two clusters, but {peer} is named twice; name its peer too")]
+    SamePeer { peer: ClusterName },
     #[error("an invite cannot choose a transit cluster; use `clusterctl connect`")]
     Invited,
     #[error(
@@ -133,7 +135,7 @@ impl AdminContext {
         let first = self.parse_peer(&request.peer)?;
         let second = self.parse_peer(&request.other_peer)?;
         if first == second {
-            return Err(ForwardingError::OwnTransit { peer: first }.into());
+            return Err(ForwardingError::SamePeer { peer: first }.into());
         }
         let directions = [(&first, &second), (&second, &first)];
 

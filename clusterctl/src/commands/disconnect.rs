@@ -261,13 +261,10 @@ async fn peers_of(cluster: &Cluster) -> anyhow::Result<Vec<PeerStatus>> {
 async fn needs_transit(cluster: &Cluster, peer: &str) -> anyhow::Result<bool> {
     let mut is_needed = false;
     for other in peers_of(cluster).await? {
-        if other
-            .forwarding
-            .is_some_and(|settings| settings.via == peer)
-        {
+        if other.transit() == Some(peer) {
             is_needed = true;
             eprintln!(
-                "{} {} is the transit cluster between {cluster} and {}; disconnect that pair, or connect it with --no-via",
+                "{} {} is the transit cluster between {cluster} and {}; that pair loses its transit until you connect it again with --via, or with --no-via",
                 Mark::Warning,
                 escaped(peer),
                 escaped(&other.name)

@@ -185,8 +185,8 @@ fn missing_transit(
     let cluster = &snapshot.cluster;
     if !snapshot.peers.contains_key(via) {
         return Some(format!(
-            "the transit cluster {via} for cluster {peer} is not connected; run clusterctl connect {cluster} {via}, or \
-             clusterctl connect {cluster} {peer} --no-via"
+            "the transit cluster {via} for cluster {peer} is not connected; run clusterctl connect {cluster} {via} and then \
+             clusterctl connect {cluster} {peer} --via {via}, or clusterctl connect {cluster} {peer} --no-via"
         ));
     }
 

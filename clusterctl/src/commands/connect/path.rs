@@ -164,6 +164,14 @@ impl<'a> Path<'a> {
             forwarding,
         };
         if let Some(transit) = path.transit {
+            ensure!(
+                descriptions
+                    .iter()
+                    .all(|cluster| cluster.name != transit.name),
+                "{} is one of the two clusters; --via needs a third cluster",
+                escaped(&transit.name)
+            );
+
             path.request_transit(sides, TransitRequest::Check).await?;
             for status in statuses {
                 check_leg(status, &transit.name)?;
@@ -224,6 +232,14 @@ impl<'a> Path<'a> {
         }
         if let Some(via) = self.via() {
             progress.success(format_args!("{via} is the transit cluster"))?;
+        }
+        if let Some(Transit { name, side: None }) = self.transit {
+            progress.result(format_args!(
+                "  {} without credentials for {via}, its consent cannot be checked; its administrator has to run \
+                 `clusterctl transit allow {via} {near} {far}` first",
+                Mark::Warning,
+                via = escaped(name)
+            ))?;
         }
         if let Some(old_via) = self.abandoned_transit() {
             progress.result(format_args!(
@@ -413,8 +429,14 @@ fn check_leg(status: &GetStatusResponse, transit: &str) -> anyhow::Result<()> {
     let cluster = &status.cluster;
     let peer = find_peer(status, transit).filter(|peer| peer.confirmed);
     let peer = peer.with_context(|| {
+        let peers: Vec<_> = status.peers.iter().map(|peer| escaped(&peer.name)).collect();
+        let peers = if peers.is_empty() {
+            "it has no peers".to_owned()
+        } else {
+            format!("its peers are {}", peers.join(", "))
+        };
         format!(
-            "cluster {cluster} is not connected to {transit}: run `clusterctl connect {cluster} {transit}` first"
+            "cluster {cluster} is not connected to {transit} ({peers}): check the name, or run `clusterctl connect {cluster} {transit}` first"
         )
     })?;
 
@@ -427,7 +449,8 @@ fn check_leg(status: &GetStatusResponse, transit: &str) -> anyhow::Result<()> {
     );
     ensure!(
         !peer.is_tunneled,
-        "cluster {cluster} cannot connect to the store of {transit}, which a transit cluster has to allow"
+        "cluster {cluster} cannot connect to the store of {transit}, but both clusters have to reach the store of their transit \
+         cluster: open its TCP port, or choose another transit cluster"
     );
     Ok(())
 }

@@ -120,8 +120,8 @@ fn proposal(clusters: [&GetStatusResponse; 2]) -> String {
 
     if let Some(via) = verify::via(clusters) {
         lines.push(format!(
-            "Nothing passes through cluster {via}. If it has not agreed yet, its administrator has to run \
-             `clusterctl transit allow {via} {near} {far}`."
+            "Nothing passes through cluster {via}. If it has not agreed yet, add `--via {via}` if you have its credentials, \
+             or ask its administrator to run `clusterctl transit allow {via} {near} {far}`."
         ));
         return lines.join("\n");
     }
