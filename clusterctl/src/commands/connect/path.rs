@@ -250,7 +250,7 @@ impl<'a> Path<'a> {
         }
         if !options.use_tunnel_addresses {
             progress.result(format_args!(
-                "  {} traffic to the node IPs of the other cluster is not forwarded; pods and services are not affected",
+                "  {} traffic between the node IPs of the two clusters is not forwarded; pods and services are not affected",
                 Mark::Warning
             ))?;
         }

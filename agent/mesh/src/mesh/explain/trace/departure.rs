@@ -412,12 +412,17 @@ impl Mesh {
             Route::Direct => {
                 format!("direct routing to {node} for {receiver}, {encryption}{limit}")
             }
-            Route::Outside if matches!(way.receiver, Some(AddressName::Node(_))) => {
-                format!("through the node network to {receiver}, not encrypted")
-            }
-            Route::Outside => {
-                format!("{address} is outside of the mesh: the node's network forwards it")
-            }
+            Route::Outside => match &way.receiver {
+                Some(AddressName::Node(node)) if self.encryption.is_forwarded(&node.cluster) => {
+                    format!(
+                        "through the node network to {receiver}, not encrypted; this bypasses the border nodes, so a firewall between the clusters may drop it"
+                    )
+                }
+                Some(AddressName::Node(_)) => {
+                    format!("through the node network to {receiver}, not encrypted")
+                }
+                _ => format!("{address} is outside of the mesh: the node's network forwards it"),
+            },
         }
     }
 
