@@ -315,7 +315,7 @@ fn problems(answers: &Answers) -> String {
     lines.join("\n")
 }
 
-/// Formats a warning for each global service without healthy backends, followed by the first few
+/// Formats a warning for each global service without healthy backends, followed by the
 /// warnings that each cluster reports.
 fn warning_lines(answers: &Answers) -> Vec<String> {
     let mut lines = Vec::new();
