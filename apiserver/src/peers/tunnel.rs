@@ -248,7 +248,9 @@ async fn dial(
     config.alpn_protocols = vec![protocol.to_vec()];
     let name = store_name(cluster);
 
-    let connection = in_time(mutual_tls::connect(&[address], &name, Arc::new(config))).await?;
+    // The kind of the error is dropped, so that a local firewall is not mistaken for a denial by the peer.
+    let connection = in_time(mutual_tls::connect(&[address], &name, Arc::new(config))).await;
+    let connection = connection.map_err(io::Error::other)?;
 
     // Heartbeats stop once the connection carries a stream, so TCP has to detect a dead peer.
     let (socket, _) = connection.get_ref();

@@ -62,6 +62,12 @@ struct FoundTunnel {
     stream: Stream,
 }
 
+/// Whether an attempt has led to a tunnel that was in use for a while.
+enum Attempt {
+    Used,
+    NotUsed,
+}
+
 impl Fallback {
     /// Runs until the future is dropped.
     pub(in crate::peers) async fn run(self) {
@@ -69,8 +75,17 @@ impl Fallback {
         let mut pause = MIN_RETRY_INTERVAL;
 
         while state.wait_for(|state| state.outage.is_some()).await.is_ok() {
-            if let Err(error) = Box::pin(self.try_tunnel()).await {
-                warn!(cluster = %self.peer, %error, "cannot open a local port for a tunnel");
+            match Box::pin(self.try_tunnel()).await {
+                // Another kind of tunnel may work at once. A tunnel is in use for at least
+                // `MIN_RETRY_INTERVAL`, so this is no busy loop.
+                Ok(Attempt::Used) => {
+                    pause = MIN_RETRY_INTERVAL;
+                    continue;
+                }
+                Ok(Attempt::NotUsed) => {}
+                Err(error) => {
+                    warn!(cluster = %self.peer, %error, "cannot open a local port for a tunnel");
+                }
             }
 
             sleep(pause).await;
@@ -83,9 +98,9 @@ impl Fallback {
     }
 
     /// Uses a tunnel for as long as it is the only way to the peer's store.
-    async fn try_tunnel(&self) -> io::Result<()> {
+    async fn try_tunnel(&self) -> io::Result<Attempt> {
         let Some(FoundTunnel { kind, stream }) = self.find_tunnel().await else {
-            return Ok(());
+            return Ok(Attempt::NotUsed);
         };
 
         let store_port = TcpListener::bind((LOOPBACK, 0)).await?;
@@ -95,9 +110,9 @@ impl Fallback {
 
         // Leaving this block closes the forwarded connections, which makes their clients reconnect.
         tokio::select! {
-            outcome = self.forward(store_port, kind, Service::Store, Some(stream)) => outcome,
-            outcome = self.forward(relay_port, kind, Service::FlowRelay, None) => outcome,
-            () = self.use_while_needed(kind, url, relay_address) => Ok(()),
+            Err(error) = self.forward(store_port, kind, Service::Store, Some(stream)) => Err(error),
+            Err(error) = self.forward(relay_port, kind, Service::FlowRelay, None) => Err(error),
+            attempt = self.use_while_needed(kind, url, relay_address) => Ok(attempt),
         }
     }
 
@@ -140,10 +155,15 @@ impl Fallback {
         }
     }
 
-    async fn use_while_needed(&self, kind: TunnelKind, url: String, relay_address: SocketAddr) {
+    async fn use_while_needed(
+        &self,
+        kind: TunnelKind,
+        url: String,
+        relay_address: SocketAddr,
+    ) -> Attempt {
         let tunnel = [url];
         if !self.is_only_way(&tunnel).await {
-            return;
+            return Attempt::NotUsed;
         }
 
         info!(cluster = %self.peer, tunnel = ?kind, "cannot connect to the peer's store, reading it through a tunnel");
@@ -158,12 +178,12 @@ impl Fallback {
 
             if self.responds_directly().await {
                 info!(cluster = %self.peer, "connecting to the peer's store directly again");
-                return;
+                return Attempt::Used;
             }
 
             if kind == TunnelKind::Transit && self.can_open(TunnelKind::Offer).await {
                 info!(cluster = %self.peer, "the peer's store no longer needs the transit cluster");
-                return;
+                return Attempt::Used;
             }
 
             let outage_start = self
@@ -181,10 +201,10 @@ impl Fallback {
 
             // Without a working way, errors should name the addresses that an operator knows.
             if outage_start.elapsed() >= OUTAGE_TOLERANCE {
-                return;
+                return Attempt::Used;
             }
             if kind == TunnelKind::Offer && self.can_open(TunnelKind::Transit).await {
-                return;
+                return Attempt::Used;
             }
         }
     }

@@ -168,7 +168,12 @@ where
 }
 
 async fn connect_locally(address: Option<SocketAddr>) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(address.ok_or(io::ErrorKind::PermissionDenied)?).await?;
+    let address = address.ok_or(io::ErrorKind::PermissionDenied)?;
+
+    // No other error may look like that denial.
+    let stream = TcpStream::connect(address)
+        .await
+        .map_err(io::Error::other)?;
     stream.set_nodelay(true)?;
     Ok(stream)
 }
