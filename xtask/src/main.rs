@@ -10,6 +10,7 @@ mod cache;
 mod cargo;
 mod cargo_tool;
 mod check;
+mod commit_build;
 mod demo;
 mod dependencies;
 mod docs;
