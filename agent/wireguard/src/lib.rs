@@ -20,7 +20,7 @@ mod key;
 mod link_keys;
 mod process;
 mod transport;
-mod udp;
+pub mod udp;
 
 pub use key::PrivateKey;
 pub use link_keys::{LinkKeyCache, LinkKeys};

@@ -17,27 +17,30 @@ pub(crate) const MAX_SEGMENTS: usize = 64;
 /// The maximum size of a batch, which leaves room for headers within the size limit of IP.
 pub(crate) const MAX_BATCH_BYTES: usize = 65_400;
 /// The size of a buffer that holds any batch.
-pub(crate) const RECEIVE_BUFFER_BYTES: usize = 1 << 16;
+pub const RECEIVE_BUFFER_BYTES: usize = 1 << 16;
 const CONTROL_BUFFER_BYTES: usize = 128;
 
 /// A batch of datagrams from one sender.
-pub(crate) struct Batch<'a> {
+pub struct Batch<'a> {
     bytes: &'a [u8],
     segment_len: usize,
-    pub(crate) source: SocketAddr,
+    pub source: SocketAddr,
     /// The address to which the batch was sent, if the socket has asked for it (`IP_PKTINFO`).
-    pub(crate) destination: Option<IpAddr>,
+    pub destination: Option<IpAddr>,
 }
 
 impl<'a> Batch<'a> {
-    pub(crate) fn datagrams(&self) -> impl Iterator<Item = &'a [u8]> {
+    pub fn datagrams(&self) -> impl Iterator<Item = &'a [u8]> {
         // An empty datagram has the length 0, on which `chunks` would panic.
         self.bytes.chunks(self.segment_len.max(1))
     }
 }
 
 /// Receives one batch into `buffer`.
-pub(crate) fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Batch<'_>> {
+///
+/// # Errors
+/// Those of `recvmsg`, such as [`io::ErrorKind::WouldBlock`].
+pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Batch<'_>> {
     let mut control = [0; CONTROL_BUFFER_BYTES];
     let mut parts = [IoSliceMut::new(buffer)];
     let message = recvmsg::<SockaddrStorage>(
@@ -79,7 +82,7 @@ pub(crate) fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Batch<
 ///
 /// # Errors
 /// A batch also fails if its segments exceed the path MTU, because the kernel cannot fragment them.
-pub(crate) fn send(
+pub fn send(
     socket: impl AsFd,
     parts: &[IoSlice<'_>],
     segment_len: Option<u16>,

@@ -1,0 +1,154 @@
+//! Simulated agents: clients that watch what an agent watches, and only count the bytes.
+//!
+//! They write no reports, and have no leases.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures_util::{Stream, StreamExt as _, stream};
+use landbridge_pki::Pki;
+use landbridge_pki::user::User;
+use prost::Message as _;
+use tokio::task::JoinSet;
+use tokio::time::sleep;
+use tonic::Streaming;
+use tonic::transport::{Certificate, Channel, ClientTlsConfig, Identity};
+
+use crate::etcd::etcdserverpb::watch_client::WatchClient;
+use crate::etcd::etcdserverpb::watch_request::RequestUnion;
+use crate::etcd::etcdserverpb::{
+    WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
+};
+use crate::shape::{NodeId, OWN_CLUSTER, cluster_name};
+
+/// The prefixes that an agent watches (`agent/src/store/feeds.rs`), without their final slash.
+const PREFIXES: [&str; 6] = [
+    "cilium/cluster-config",
+    "cilium/synced",
+    "cilium/state",
+    "cilium/cache",
+    "landbridge/local",
+    "landbridge/shared",
+];
+
+/// How often an agent asks an idle watch for a progress notification.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
+
+/// The agents of the simulated nodes in the real node's cluster. Each has its own certificate and
+/// connection. They disconnect when this is dropped.
+pub struct SimulatedAgents {
+    watches: JoinSet<Result<()>>,
+    received_bytes: Arc<AtomicU64>,
+}
+
+impl SimulatedAgents {
+    /// Connects the agents of the first `count` nodes to the store at `url`, and waits until all their
+    /// watches are open. `pki_folder` has the cluster's CA. The agents do not list the existing records.
+    ///
+    /// # Errors
+    /// If the CA cannot be read, or the store refuses an agent.
+    pub async fn connect(url: &str, pki_folder: &Path, count: u32) -> Result<Self> {
+        let pki = Pki::load(pki_folder, &cluster_name(OWN_CLUSTER), SystemTime::now())?;
+        let mut agents = Self {
+            watches: JoinSet::new(),
+            received_bytes: Arc::default(),
+        };
+
+        for index in 0..count {
+            let node = NodeId {
+                cluster: OWN_CLUSTER,
+                index,
+            };
+            let channel = connect_as(node, url, &pki).await;
+            let channel =
+                channel.with_context(|| format!("the agent of {} cannot connect", node.name()))?;
+
+            for prefix in PREFIXES {
+                let responses = open_watch(channel.clone(), prefix).await?;
+                let received_bytes = Arc::clone(&agents.received_bytes);
+                agents.watches.spawn(count_bytes(responses, received_bytes));
+            }
+        }
+        Ok(agents)
+    }
+
+    /// Returns the size of all changes that the watches have delivered, without the overhead of gRPC and TLS.
+    ///
+    /// # Errors
+    /// If a watch has ended, because the figure would then be too low.
+    pub fn received_bytes(&mut self) -> Result<u64> {
+        if let Some(outcome) = self.watches.try_join_next() {
+            outcome??;
+        }
+        Ok(self.received_bytes.load(Relaxed))
+    }
+}
+
+async fn connect_as(node: NodeId, url: &str, pki: &Pki) -> Result<Channel> {
+    let credentials = pki.issue_client(&User::Agent(node.name()), SystemTime::now())?;
+    let tls = ClientTlsConfig::new()
+        .ca_certificate(Certificate::from_pem(credentials.ca))
+        .identity(Identity::from_pem(credentials.certificate, credentials.key));
+
+    let endpoint = Channel::from_shared(url.to_owned())?.tls_config(tls)?;
+    Ok(endpoint.connect().await?)
+}
+
+async fn open_watch(channel: Channel, prefix: &str) -> Result<Streaming<WatchResponse>> {
+    // The character `0` follows the slash in ASCII.
+    let create = WatchCreateRequest {
+        key: format!("{prefix}/").into(),
+        range_end: format!("{prefix}0").into(),
+        ..WatchCreateRequest::default()
+    };
+    let request = WatchRequest {
+        request_union: Some(RequestUnion::CreateRequest(create)),
+    };
+
+    let requests = stream::iter([request]).chain(progress_requests());
+    let mut responses = WatchClient::new(channel)
+        .watch(requests)
+        .await?
+        .into_inner();
+    let created = responses
+        .message()
+        .await?
+        .context("the store has ended the stream")?;
+
+    ensure!(
+        created.created && !created.canceled,
+        "the store refuses to watch {prefix}: {}",
+        created.cancel_reason
+    );
+    Ok(responses)
+}
+
+fn progress_requests() -> impl Stream<Item = WatchRequest> {
+    stream::repeat(()).then(async |()| {
+        sleep(PROGRESS_INTERVAL).await;
+        WatchRequest {
+            request_union: Some(RequestUnion::ProgressRequest(WatchProgressRequest {})),
+        }
+    })
+}
+
+/// Runs until the watch ends, which is always an error.
+async fn count_bytes(
+    mut responses: Streaming<WatchResponse>,
+    received_bytes: Arc<AtomicU64>,
+) -> Result<()> {
+    while let Some(response) = responses.message().await? {
+        ensure!(
+            !response.canceled,
+            "the store has canceled a watch: {}",
+            response.cancel_reason
+        );
+        if !response.events.is_empty() {
+            received_bytes.fetch_add(response.encoded_len() as u64, Relaxed);
+        }
+    }
+    bail!("the store has ended a watch")
+}
