@@ -9,6 +9,7 @@ use std::{
 
 use anyhow::{Context, ensure};
 
+use crate::commit_build::{self, Profile};
 use crate::{cache::Cache, cargo, images, process, programs::Binaries, setup, workspace};
 
 /// The baseline for benchmarks of incremental updates: the last commit in which the apiserver and
@@ -17,9 +18,11 @@ const EARLIER_BUILD: &str = "d205b9f1f4089dbfa52ee83573423876e9047581";
 /// The baseline for the failover benchmark: a commit without connection retries and outlier
 /// detection.
 const BEFORE_CONNECTION_RETRIES: &str = "ff54ab1a530d0e07edcd8cf230530702d3401c91";
+/// The baseline for the scale benchmark: a commit in which each node reads, keeps and probes everything.
+const BEFORE_SCALING: &str = "55b637ac6cd75ed205576d272cbf674fed3b0719";
 const BENCH_PROGRAM: &str = "landbridge-bench";
 
-/// Run a benchmark: any-network, apply, cilium, kvstore, datapath, datapath-programs, dns, edge, encryption, failover, flows, kubernetes, proxy, source, mesh or lab
+/// Run a benchmark: any-network, apply, cilium, kvstore, datapath, datapath-programs, dns, edge, encryption, failover, flows, kubernetes, proxy, scale, source, mesh or lab
 ///
 /// Compares Landbridge with other software in the same run. `cargo xtask setup --full` installs that
 /// software.
@@ -92,6 +95,10 @@ fn prepare_baseline(args: &Args) -> anyhow::Result<Option<PathBuf>> {
             }
             earlier_build(EARLIER_BUILD, "landbridge-agent").map(Some)
         }
+        "scale" => {
+            let programs = commit_build::cached(BEFORE_SCALING, Profile::Release)?;
+            Ok(Some(programs.join("landbridge-agent")))
+        }
         "source" => earlier_build(EARLIER_BUILD, "landbridge-apiserver").map(Some),
         "datapath" if has_case(&args.rest, "policies") => {
             earlier_build(EARLIER_BUILD, "landbridge-agent").map(Some)
@@ -107,7 +114,7 @@ fn needed_programs(args: &Args) -> &'static [&'static str] {
         "source" => &["landbridge-apiserver"],
         "datapath" if has_case(&args.rest, "policies") => &["landbridge-agent", "landbridge-cni"],
         "any-network" | "apply" | "cilium" | "dns" | "encryption" | "failover" | "flows"
-        | "kubernetes" | "mesh" | "proxy" => &cargo::PROGRAMS,
+        | "kubernetes" | "mesh" | "proxy" | "scale" => &cargo::PROGRAMS,
         _ => &[],
     }
 }

@@ -20,6 +20,7 @@ mod lab;
 mod mesh;
 mod proxy;
 mod report;
+mod scale;
 mod source;
 mod usage;
 
@@ -70,6 +71,7 @@ enum Bench {
     Lab(lab::Args),
     Mesh(mesh::Args),
     Proxy(proxy::Args),
+    Scale(scale::Args),
     Source(source::Args),
     /// Run the client or the server of a load
     #[command(hide = true, subcommand)]
@@ -120,6 +122,7 @@ fn run(args: Args) -> Result<()> {
         Bench::Kvstore(kvstore) => kvstore.measure()?,
         Bench::Lab(lab) => lab.measure()?,
         Bench::Mesh(mesh) => mesh.measure()?,
+        Bench::Scale(scale) => scale.measure()?,
         Bench::Source(source) => source.measure()?,
     };
     match args.output {

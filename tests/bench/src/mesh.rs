@@ -9,7 +9,7 @@
 pub(crate) mod agent;
 pub(crate) mod apiserver;
 mod latency;
-mod peers;
+pub(crate) mod peers;
 pub(crate) mod records;
 
 use std::path::Path;

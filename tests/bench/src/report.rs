@@ -45,6 +45,8 @@ pub(crate) enum Goal {
     RatioAtMost(f64),
     /// A minimum for `ratio`.
     RatioAtLeast(f64),
+    /// A maximum for `ratio`, which is waived if `ours` is at most `floor`, in the unit of the row.
+    RatioOrFloor { ratio: f64, floor: f64 },
     /// The measurement is for information.
     None,
 }
@@ -57,6 +59,9 @@ impl fmt::Display for Goal {
             Self::AtMost(limit) => write!(f, "<= {}", rounded(limit)),
             Self::RatioAtMost(limit) => write!(f, "<= {} x", rounded(limit)),
             Self::RatioAtLeast(limit) => write!(f, ">= {} x", rounded(limit)),
+            Self::RatioOrFloor { ratio, floor } => {
+                write!(f, "<= {} x or {}", rounded(ratio), rounded(floor))
+            }
             Self::None => f.write_str("-"),
         }
     }
@@ -80,6 +85,12 @@ impl Row {
             Goal::AtMost(limit) => ours.is_some_and(|ours| ours <= limit),
             Goal::RatioAtMost(limit) => ratio.is_some_and(|ratio| ratio <= limit),
             Goal::RatioAtLeast(limit) => ratio.is_some_and(|ratio| ratio >= limit),
+            Goal::RatioOrFloor {
+                ratio: limit,
+                floor,
+            } => {
+                ratio.is_some_and(|ratio| ratio <= limit) || ours.is_some_and(|ours| ours <= floor)
+            }
             Goal::None => ours.is_some(),
         };
         Self {
@@ -171,6 +182,28 @@ mod tests {
         assert!(!Row::new("start", "s", (None, None), Goal::AtMost(2.0)).met);
         assert!(Row::new("start", "s", (Some(2.0), None), Goal::AtMost(2.0)).met);
         assert!(!Row::new("start", "s", (Some(2.1), Some(9.0)), Goal::AtMost(2.0)).met);
+    }
+
+    #[test]
+    fn a_goal_with_a_floor_is_met_at_its_ratio_or_at_its_floor() {
+        let goal = Goal::RatioOrFloor {
+            ratio: 0.1,
+            floor: 2.0,
+        };
+        for (ours, peer, is_met) in [
+            (Some(5.0), Some(50.0), true),
+            (Some(2.0), Some(2.0), true),
+            (Some(2.0), None, true),
+            (Some(5.0), Some(49.0), false),
+            (Some(5.0), None, false),
+            (None, Some(50.0), false),
+        ] {
+            assert_eq!(
+                Row::new("start", "s", (ours, peer), goal).met,
+                is_met,
+                "{ours:?}, {peer:?}"
+            );
+        }
     }
 
     #[test]

@@ -5,6 +5,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
+use landbridge_lab::Host;
 
 /// Clock ticks per second in `/proc`. Linux always uses 100 there.
 const TICKS_PER_SECOND: f64 = 100.0;
@@ -84,6 +85,13 @@ pub(crate) fn peak_memory_mib(pid: u32) -> Result<f64> {
 /// Likewise, without files and BPF maps that the process has mapped into its memory.
 pub(crate) fn anonymous_memory_mib(pid: u32) -> Result<f64> {
     status_mib(pid, "RssAnon:")
+}
+
+/// Returns the memory of the BPF maps that the agent of `node` has pinned.
+pub(crate) fn map_memory_mib(node: &Host) -> Result<f64> {
+    let bytes = landbridge_bpf_loader::pinned_memory(&node.bpf_folder()?);
+    let kib = u32::try_from(bytes.context("cannot measure the BPF maps")? >> 10)?;
+    Ok(f64::from(kib) / 1024.0)
 }
 
 fn status_mib(pid: u32, field: &str) -> Result<f64> {

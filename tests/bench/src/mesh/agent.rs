@@ -154,9 +154,7 @@ impl Agent {
     }
 
     pub(crate) fn map_memory_mib(&self) -> Result<f64> {
-        let bytes = landbridge_bpf_loader::pinned_memory(&self.store.host.bpf_folder()?);
-        let kib = u32::try_from(bytes.context("cannot measure the BPF maps")? >> 10)?;
-        Ok(f64::from(kib) / 1024.0)
+        usage::map_memory_mib(&self.store.host)
     }
 
     /// Returns the memory of the process without its BPF maps.

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, bail, ensure};
 use landbridge_bpf_loader::PinnedIpcache;
 use landbridge_bpf_loader::maps::Address;
-use landbridge_kvstore_schema::ClusterName;
+use landbridge_kvstore_schema::{ClusterName, EncryptionMode};
 use landbridge_lab::{
     Deployment, EncodedObject, Host, Lab, LabName, LabSpec, PodWiring, Programs,
     SimulatedKubernetesApi,
@@ -197,6 +197,8 @@ fn access(publisher: &Apiserver, own: OwnSize) -> Result<Access> {
         url: publisher.url.clone(),
         // The part that few nodes use. The rest overlaps the pods of the lab.
         pod_cidr: "10.0.0.0/16".to_owned(),
+        node_cidr: "172.16.0.0/12".to_owned(),
+        encryption: EncryptionMode::Off,
         endpoints: own.pods,
         credentials: Credentials {
             ca: read("ca.crt")?,

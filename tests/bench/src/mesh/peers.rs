@@ -37,23 +37,25 @@ pub(super) struct Peers {
 }
 
 /// What an apiserver needs to read a peer.
-pub(super) struct Access {
-    pub(super) name: ClusterName,
-    pub(super) id: u8,
-    pub(super) url: String,
-    pub(super) pod_cidr: String,
-    pub(super) endpoints: usize,
+pub(crate) struct Access {
+    pub(crate) name: ClusterName,
+    pub(crate) id: u8,
+    pub(crate) url: String,
+    pub(crate) pod_cidr: String,
+    pub(crate) node_cidr: String,
+    pub(crate) encryption: EncryptionMode,
+    pub(crate) endpoints: usize,
     /// Whether the apiserver sees the peer with another ID and at an alias.
-    pub(super) is_translated: bool,
-    pub(super) credentials: Credentials,
+    pub(crate) is_translated: bool,
+    pub(crate) credentials: Credentials,
 }
 
 /// All in PEM format.
 #[derive(Clone)]
-pub(super) struct Credentials {
-    pub(super) ca: String,
-    pub(super) certificate: String,
-    pub(super) key: String,
+pub(crate) struct Credentials {
+    pub(crate) ca: String,
+    pub(crate) certificate: String,
+    pub(crate) key: String,
 }
 
 impl Peers {
@@ -123,6 +125,8 @@ impl Peers {
             id: *number,
             url: store.endpoint.clone(),
             pod_cidr: format!("10.{number}.0.0/16"),
+            node_cidr: "172.16.0.0/12".to_owned(),
+            encryption: EncryptionMode::Off,
             endpoints: self.size.endpoints,
             is_translated: false,
             credentials: self.credentials.clone(),
@@ -159,7 +163,7 @@ impl Peers {
 
 impl Credentials {
     /// Creates a CA, and one certificate for all stores and their clients.
-    fn generate() -> Result<Self> {
+    pub(crate) fn generate() -> Result<Self> {
         let mut ca = CertificateParams::default();
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         ca.distinguished_name.push(DnType::CommonName, "peers");
@@ -190,14 +194,16 @@ impl Credentials {
     }
 }
 
-/// Makes the apiserver with this store and data directory read `peers`, and waits until it has copied their endpoints.
-pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access]) -> Result<()> {
+/// Makes the apiserver with this store and data directory read `peers`.
+pub(crate) async fn add(store: &mut Client, data_dir: &Path, peers: &[Access]) -> Result<()> {
     let mut records = Vec::new();
     for Access {
         name,
         id,
         url,
         pod_cidr,
+        node_cidr,
+        encryption,
         credentials,
         is_translated,
         ..
@@ -205,12 +211,12 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
     {
         credentials.write(&data_dir.join("peers").join(name.as_str()))?;
         let mut peer = Peer {
-            encryption: EncryptionMode::Off,
+            encryption: *encryption,
             id: (*id).into(),
             endpoints: vec![url.clone()],
             ca_certificate: credentials.ca.clone(),
             pod_cidrs: vec![pod_cidr.parse()?],
-            node_cidrs: Some(vec!["172.16.0.0/12".parse()?]),
+            node_cidrs: Some(vec![node_cidr.parse()?]),
             node_addresses: Vec::new(),
             unconfirmed_until: None,
             flow_relays: Vec::new(),
@@ -224,7 +230,12 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
         }
         records.push((Peer::key(name).to_string(), peer.encode()));
     }
-    write(store, records).await?;
+    write(store, records).await.map(drop)
+}
+
+/// Adds `peers`, and waits until the apiserver has copied their endpoints.
+pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access]) -> Result<()> {
+    add(store, data_dir, peers).await?;
 
     let start = Instant::now();
     let count = GetOptions::new().with_prefix().with_count_only();
