@@ -398,6 +398,9 @@ mod full {
                 traffic.assert_flows();
                 key() != old
             });
+
+            // Traffic flows again only after the other agent has moved the node's IP to the new key.
+            traffic.assert_flows();
         };
         wait_for_a_new_key();
         scene.signal("b2", "landbridge-agent", Signal::STOP);
