@@ -80,7 +80,10 @@ impl Row {
         (ours, peer): (Option<f64>, Option<f64>),
         goal: Goal,
     ) -> Self {
+        // Two figures of 0 have no ratio.
         let ratio = ours.zip(peer).map(|(ours, peer)| ours / peer);
+        let ratio = ratio.filter(|ratio| !ratio.is_nan());
+
         let met = match goal {
             Goal::AtMost(limit) => ours.is_some_and(|ours| ours <= limit),
             Goal::RatioAtMost(limit) => ratio.is_some_and(|ratio| ratio <= limit),
