@@ -55,6 +55,29 @@ impl Options {
         Row::new(format!("{metric}{note}"), unit, (Some(ours), peer), goal)
     }
 
+    /// Returns a report. `command` has the words that repeat the benchmark, apart from `--quick`, and
+    /// `commit` names the earlier build.
+    pub(crate) fn report(
+        &self,
+        bench: &'static str,
+        mut command: Vec<String>,
+        commit: &str,
+        rows: Vec<Row>,
+    ) -> Report {
+        command.extend(self.quick.then(|| "--quick".to_owned()));
+        let peer = match self.peer {
+            Some(_) => format!("commit {commit}"),
+            None => "none".to_owned(),
+        };
+
+        Report {
+            bench,
+            peer,
+            command: command.join(" "),
+            rows,
+        }
+    }
+
     /// Updates the document with `--write`.
     pub(crate) fn finish(&self, report: Report) -> Result<Report> {
         if self.write {

@@ -128,18 +128,7 @@ impl Args {
             self.clusters
                 .map(|clusters| format!("--clusters {clusters}")),
         );
-        words.extend(self.options.quick.then(|| "--quick".to_owned()));
-        let peer = if self.options.peer.is_some() {
-            "commit d205b9f"
-        } else {
-            "none"
-        };
-        Report {
-            bench,
-            peer: peer.to_owned(),
-            command: words.join(" "),
-            rows,
-        }
+        self.options.report(bench, words, "d205b9f", rows)
     }
 
     fn sizes(&self) -> (Size, OwnSize) {

@@ -244,18 +244,6 @@ impl Args {
         let mut words = vec!["cargo xtask bench scale".to_owned()];
         words.extend(cases.iter().map(|case| format!("--case {}", case.name())));
         words.extend(self.percent.map(|percent| format!("--percent {percent}")));
-        words.extend(self.options.quick.then(|| "--quick".to_owned()));
-
-        let peer = if self.options.peer.is_some() {
-            "commit 55b637ac"
-        } else {
-            "none"
-        };
-        Report {
-            bench,
-            peer: peer.to_owned(),
-            command: words.join(" "),
-            rows,
-        }
+        self.options.report(bench, words, "55b637ac", rows)
     }
 }

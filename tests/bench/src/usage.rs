@@ -29,9 +29,17 @@ pub(crate) fn cpu_seconds(pid: u32) -> Result<f64> {
 
 /// Returns the share of one processor that a process uses in the next `time`.
 pub(crate) fn cpu_share(pid: u32, time: Duration) -> Result<f64> {
-    let (before, start) = (cpu_seconds(pid)?, Instant::now());
+    total_cpu_share(&[pid], time)
+}
+
+/// Returns the share of one processor that these processes use together in the next `time`.
+pub(crate) fn total_cpu_share(pids: &[u32], time: Duration) -> Result<f64> {
+    let total = || pids.iter().copied().map(cpu_seconds).sum::<Result<f64>>();
+
+    let before = total()?;
+    let started = Instant::now();
     sleep(time);
-    Ok((cpu_seconds(pid)? - before) / start.elapsed().as_secs_f64())
+    Ok((total()? - before) / started.elapsed().as_secs_f64())
 }
 
 /// Waits until a process has used less than half a processor for some seconds.

@@ -9,9 +9,10 @@ use landbridge_lab::Programs;
 use landbridge_simulator::{DISCARD_PORT, PodId, Shape, cluster_name};
 
 use super::half_core::HalfCore;
-use super::scene::{Plan, Scene, cpu_share};
+use super::scene::{Plan, Scene};
 use super::traffic::Traffic;
 use super::{Figures, Metric, Scale};
+use crate::usage;
 
 const DEAD_AT_FIRST_CONTACT: Metric =
     Metric::at_most("live nodes called dead at first contact", "nodes", 0.0);
@@ -137,7 +138,7 @@ impl Rest {
         };
 
         let before = scene.nodes.counts();
-        let cpu_share = cpu_share(&scene.node_pids()?, time)?;
+        let cpu_share = usage::total_cpu_share(&scene.node_pids()?, time)?;
         let sent = scene.nodes.counts() - before;
 
         let packet_count = u32::try_from(sent.all.saturating_sub(sent.pod_packets))?;

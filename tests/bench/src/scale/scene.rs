@@ -265,7 +265,7 @@ impl Scene {
 
         let deadline = Instant::now() + time;
         while Instant::now() < deadline {
-            if cpu_share(&pids, IDLE_PERIOD)? < IDLE_SHARE {
+            if usage::total_cpu_share(&pids, IDLE_PERIOD)? < IDLE_SHARE {
                 return Ok(true);
             }
         }
@@ -419,21 +419,6 @@ fn count_dead_nodes(before_phase: &str, in_phase: &str) -> usize {
 fn node_in<'a>(line: &'a str, words: &str) -> Option<&'a str> {
     let (message, node) = line.rsplit_once(" node=")?;
     message.contains(words).then_some(node)
-}
-
-/// Returns the share of one core that these processes use together in the next `time`.
-pub(super) fn cpu_share(pids: &[u32], time: Duration) -> Result<f64> {
-    let total = || {
-        pids.iter()
-            .copied()
-            .map(usage::cpu_seconds)
-            .sum::<Result<f64>>()
-    };
-
-    let started = Instant::now();
-    let before = total()?;
-    sleep(time);
-    Ok((total()? - before) / started.elapsed().as_secs_f64())
 }
 
 fn start_cluster(lab: &Lab, node: &Host, programs: &Programs, pod_count: u8) -> Result<Deployment> {
