@@ -39,7 +39,7 @@ impl<'a> Batch<'a> {
 /// Receives one batch into `buffer`.
 ///
 /// # Errors
-/// Those of `recvmsg`, such as [`io::ErrorKind::WouldBlock`].
+/// If `recvmsg` fails. The error is [`io::ErrorKind::WouldBlock`] if no datagram is waiting.
 pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Batch<'_>> {
     let mut control = [0; CONTROL_BUFFER_BYTES];
     let mut parts = [IoSliceMut::new(buffer)];

@@ -179,7 +179,8 @@ impl Tunnels {
         }
     }
 
-    /// Asks the siblings in turn. If all fail, returns the most hopeful of their errors and `outcome`.
+    /// Asks the siblings in turn. `outcome` is the result at this replica. If all attempts fail, a busy
+    /// error takes precedence, because it makes the caller try again.
     async fn open_on_any_sibling(
         &self,
         target: &Target,
