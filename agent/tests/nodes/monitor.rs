@@ -159,17 +159,19 @@ fn service_calls_have_client_service_and_backend() {
         command.stderr(Stdio::null()).status().unwrap().success()
     };
 
-    // A connection that begins before the service is in the maps is translated in its packets, and
-    // that event has no socket cookie.
-    wait_until("the service to answer", || call("a1p1"));
-
     let calls = monitor(&agent, "calls", &["--type", "trace-sock"]);
     for host in ["a1p1", "a1"] {
         let is_caller = |source: &Value| match host {
             "a1" => source["labels"][0] == "reserved:host",
             pod => source["pod_name"] == pod,
         };
-        let flow = event(&calls, |flow| is_caller(&flow["source"]), || call(host));
+
+        // A connection that begins before the service is in the maps is translated in its packets.
+        // Its events have no socket cookie, and they may arrive at any time. JSON has numbers of 64
+        // bits as text, and leaves out 0.
+        let is_from_socket =
+            |flow: &Value| is_caller(&flow["source"]) && flow["socket_cookie"].is_string();
+        let flow = event(&calls, is_from_socket, || call(host));
         let called = (
             &flow["IP"]["destination"],
             &flow["l4"]["TCP"]["destination_port"],
@@ -192,11 +194,7 @@ fn service_calls_have_client_service_and_backend() {
                 &"SOCK_XLATE_POINT_POST_DIRECTION_FWD".into()
             )
         );
-        // JSON has numbers of 64 bits as text, and leaves out 0.
-        assert!(
-            flow["socket_cookie"].is_string() && flow["cgroup_id"].is_string(),
-            "{flow}"
-        );
+        assert!(flow["cgroup_id"].is_string(), "{flow}");
     }
     publish(&world, &[]);
     let flow = event(&calls, |flow| flow["verdict"] == "DROPPED", || call("a1p1"));
