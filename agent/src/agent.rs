@@ -126,7 +126,7 @@ async fn start_parts(
     let health = probes.results.clone();
     let mut datapath = OpenDatapath::open(node, &config.datapath, netlink, records, health).await?;
 
-    services::start(node, &config.services, &mut datapath, probes.inquiries)?;
+    services::start(node, &config.services, &mut datapath, probes.services)?;
     encryption::start(node, &config.encryption, &datapath, probes.results)?;
     edge::start(node, &config.edge, &mut datapath)?;
     cni::installation::start(node, config.cni_dirs.clone(), datapath.view.clone());

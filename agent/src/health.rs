@@ -12,8 +12,9 @@
 //! changes, and inquiries, with which outlier detection asks a backend's node about that backend.
 
 pub(crate) mod icmp;
+mod unreachable_file;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
@@ -23,17 +24,18 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use itertools::EitherOrBoth::{Both, Left, Right};
-use itertools::merge_join_by;
+use imbl::ordmap::DiffItem;
 use landbridge_agent_mesh::{
-    HealthOptions, InquiryMessage, NodePath, NodeRef, PathMtus, PathQuality, Prober, Reachability,
+    Delivery, Excused, HealthOptions, InquiryMessage, Interest, NodePath, NodeRef, PathMtus,
+    PathQuality, Prober, Reachability,
 };
-use landbridge_kvstore_schema::{ClusterName, NodeReport, PathReport};
+use landbridge_kvstore_schema::{ClusterName, NodeReport, PathReport, ProbeSampling};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
 use crate::health::icmp::{Echo, EchoSocket, Message};
+use crate::health::unreachable_file::UnreachableFile;
 use crate::node::NodeContext;
 use crate::node::plan::{TargetAddresses, Targets};
 
@@ -47,11 +49,50 @@ pub(crate) struct HealthArgs {
     max_round_trip: humantime::Duration,
 }
 
-/// The handles through which other agent components read health probe results and exchange outlier
-/// detection messages with other nodes.
+/// The handles through which other agent components read health probe results, influence the
+/// probes, and exchange outlier detection messages with other nodes.
 pub(crate) struct Probes {
     pub(crate) results: watch::Receiver<Health>,
+    pub(crate) services: ServiceHandles,
+    pub(crate) wireguard: watch::Sender<WireGuardNeeds>,
+}
+
+/// The handles that connect outlier detection to the prober.
+pub(crate) struct ServiceHandles {
     pub(crate) inquiries: InquiryChannel,
+    /// The nodes with backends of the services that clients of this node call.
+    pub(crate) interest: watch::Sender<Interest>,
+}
+
+/// What the prober has to know about this node's WireGuard device, which carries its probes.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct WireGuardNeeds {
+    /// Whether many nodes are being added to the device. Their probes are dropped until then.
+    pub(crate) is_adding_nodes: bool,
+    /// Until when the many handshakes after a key rotation may delay all probes.
+    pub(crate) handshakes_until: Option<Instant>,
+    /// The nodes that hold up a key rotation, unless probes show that they are dead.
+    pub(crate) silent_nodes: BTreeSet<NodeRef>,
+}
+
+impl WireGuardNeeds {
+    /// Returns the nodes that must not be blamed for unanswered probes at the moment.
+    fn excused(&self, now: Instant) -> Option<Excused> {
+        if self.handshakes_until.is_some_and(|until| now < until) {
+            Some(Excused::AllTargets)
+        } else {
+            self.is_adding_nodes.then_some(Excused::NewTargets)
+        }
+    }
+}
+
+/// The channels from which the prober learns what to probe.
+struct Inputs {
+    targets: watch::Receiver<Targets>,
+    needed_nodes: watch::Receiver<BTreeSet<NodeRef>>,
+    service_interest: watch::Receiver<Interest>,
+    wireguard: watch::Receiver<WireGuardNeeds>,
+    inquiries: InquiryChannel,
 }
 
 /// Adds the task that probes the other nodes.
@@ -60,26 +101,47 @@ pub(crate) struct Probes {
 /// If a raw socket cannot be opened.
 pub(crate) fn start(node: &mut NodeContext<'_>, args: &HealthArgs) -> anyhow::Result<Probes> {
     let (inquiries, prober_inquiries) = InquiryChannel::pair();
+    let (interest, service_interest) = watch::channel(Interest::default());
+    let (wireguard, wireguard_needs) = watch::channel(WireGuardNeeds::default());
+    let inputs = Inputs {
+        targets: node.plan.probe_targets.subscribe(),
+        needed_nodes: node.plan.needed_nodes.subscribe(),
+        service_interest,
+        wireguard: wireguard_needs,
+        inquiries: prober_inquiries,
+    };
+
+    let file = UnreachableFile::open(&node.settings.state_dir);
     let (prober, results) = HealthProber::new(
         node.settings.node_ref(),
         node.pods.routers().into_iter(),
         node.network.pod_mtu,
         *args.max_round_trip,
-        node.plan.probe_targets.subscribe(),
-        prober_inquiries,
+        inputs,
+        file.nodes().clone(),
     )
     .context("cannot open a raw socket for probes")?;
 
     node.report.follow(results.clone(), report_paths);
+    node.tasks
+        .add("unreachable nodes", file.follow(results.clone()));
     node.tasks.add_graceful("health probes", |stop| async move {
         prober.run(stop).await.context("cannot probe other nodes")
     });
 
-    Ok(Probes { results, inquiries })
+    Ok(Probes {
+        results,
+        services: ServiceHandles {
+            inquiries,
+            interest,
+        },
+        wireguard,
+    })
 }
 
 fn report_paths(report: &mut NodeReport, health: Health) {
     report.has_own_path_fault = health.quality.is_own_fault;
+    report.sampling = health.sampling;
 
     for (target, path) in health.paths {
         let round_trip_micros = path.round_trip.unwrap_or_default().as_micros();
@@ -106,6 +168,10 @@ fn report_paths(report: &mut NodeReport, health: Health) {
 pub(crate) struct Health {
     pub(crate) reachability: Arc<Reachability>,
     pub(crate) paths: BTreeMap<NodeRef, NodePath>,
+    /// The keys of `paths`, or `None` until the first node list arrives. The pointer changes only
+    /// if the set does.
+    pub(crate) probed_nodes: Option<Arc<BTreeSet<NodeRef>>>,
+    pub(crate) sampling: ProbeSampling,
     pub(crate) mtus: PathMtus,
     pub(crate) quality: PathQuality,
     /// Whether every probed node has replied or timed out. It is false until the first node list arrives.
@@ -119,8 +185,9 @@ const TICK: Duration = Duration::from_millis(10);
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 /// How often round-trip times are published.
 const PATHS_INTERVAL: Duration = Duration::from_millis(500);
-/// Maximum number of replies to read at a time, so that a packet flood cannot delay the probes.
-const REPLY_BATCH_LEN: usize = 256;
+/// Maximum number of replies to read at a time, so that a packet flood cannot delay the probes. It is
+/// about as many small replies as the socket can hold.
+const REPLY_BATCH_LEN: usize = 4096;
 
 /// The number of outlier detection messages that an [`InquiryChannel`] queues in each direction.
 /// Further messages are dropped, like lost packets.
@@ -150,40 +217,42 @@ impl InquiryChannel {
     }
 }
 
-pub(crate) struct HealthProber {
+struct HealthProber {
     /// One socket for each IP family of the pod network.
     sockets: Vec<EchoSocket>,
     cluster: ClusterName,
     prober: Prober,
-    /// Maps the health probe address and the router address of each probed node to that node, to
+    /// Maps the health probe address and the router address of each other node to that node, to
     /// identify the sender of a received packet.
     nodes: BTreeMap<IpAddr, NodeRef>,
-    targets: watch::Receiver<Targets>,
-    /// The nodes that are currently probed, or `None` until the first list of nodes arrives.
-    probed: Option<Targets>,
+    /// The other nodes that the prober knows, or `None` until the first list of nodes arrives.
+    known: Option<Targets>,
+    /// The nodes that were unreachable for the previous agent, until the first list arrives.
+    formerly_unreachable: BTreeSet<NodeRef>,
+    inputs: Inputs,
     health: watch::Sender<Health>,
-    inquiries: InquiryChannel,
     /// When round-trip times were last published.
     published_at: Option<Instant>,
-    /// The value of the [`Prober::reachability_changes`] counter when probe results were last
-    /// published. A different value means that there is a change to publish.
-    published_changes: u64,
+    /// The value of [`Prober::reachability_changes`] when probe results were last published.
+    published_reachability: u64,
+    /// The value of [`Prober::target_changes`] when probe results were last published.
+    published_targets: u64,
 }
 
 impl HealthProber {
     /// Creates the health prober with an ICMP socket on each router address of the node, and returns
-    /// it with a receiver for its results. `packet_len` is the pod MTU. Probing starts when `targets`
-    /// first changes.
+    /// it with a receiver for its results. `packet_len` is the pod MTU. Probing starts when the
+    /// first list of nodes arrives.
     ///
     /// # Errors
     /// Without `CAP_NET_RAW`, or if no interface has the addresses.
-    pub(crate) fn new(
+    fn new(
         this_node: NodeRef,
         routers: impl Iterator<Item = IpAddr>,
         packet_len: u32,
         max_round_trip: Duration,
-        targets: watch::Receiver<Targets>,
-        inquiries: InquiryChannel,
+        inputs: Inputs,
+        formerly_unreachable: BTreeSet<NodeRef>,
     ) -> io::Result<(Self, watch::Receiver<Health>)> {
         let (health, results) = watch::channel(Health {
             quality: PathQuality::unproven(),
@@ -212,12 +281,13 @@ impl HealthProber {
                 this_node,
             ),
             nodes: BTreeMap::new(),
-            targets,
-            probed: None,
+            known: None,
+            formerly_unreachable,
+            inputs,
             health,
-            inquiries,
             published_at: None,
-            published_changes: 0,
+            published_reachability: 0,
+            published_targets: 0,
         };
         Ok((task, results))
     }
@@ -229,7 +299,7 @@ impl HealthProber {
     ///
     /// # Errors
     /// If the socket fails.
-    pub(crate) async fn run(mut self, stop: CancellationToken) -> io::Result<()> {
+    async fn run(mut self, stop: CancellationToken) -> io::Result<()> {
         let mut next_tick = Instant::now();
         // Whether sending probes and publishing results had to be postponed to `next_tick`, because
         // the loop woke up before the minimum interval between two batches had passed.
@@ -249,14 +319,15 @@ impl HealthProber {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return Ok(()),
-                Ok(()) = self.targets.changed() => {
-                    self.set_targets();
-                }
+                Ok(()) = self.inputs.targets.changed() => self.update_nodes(),
+                Ok(()) = self.inputs.needed_nodes.changed() => self.update_interest(),
+                Ok(()) = self.inputs.service_interest.changed() => self.update_interest(),
+                Ok(()) = self.inputs.wireguard.changed() => self.update_interest(),
                 readable = any_readable(&self.sockets) => {
                     readable?;
                     self.read_replies()?;
                 }
-                Some((node, message)) = self.inquiries.receiver.recv() => {
+                Some((node, message)) = self.inputs.inquiries.receiver.recv() => {
                     self.send_inquiry(&node, &message);
                 }
                 () = tokio::time::sleep_until(wake_at.into()) => {}
@@ -268,70 +339,83 @@ impl HealthProber {
                 continue;
             }
 
+            // Every reply that has arrived by `now` must be read before a timeout is judged.
+            self.read_replies()?;
+
             next_tick = now + TICK;
             self.send_due(now);
             self.publish();
         }
     }
 
-    /// Applies changes in the list of nodes to probe, both to the prober and to the index that maps
+    /// Applies changes in the list of other nodes, both to the prober and to the index that maps
     /// reply addresses to nodes.
-    fn set_targets(&mut self) {
-        let probed = self.probed.get_or_insert_default();
-        let changes = changes(probed, &self.targets.borrow_and_update());
+    fn update_nodes(&mut self) {
+        let current = self.inputs.targets.borrow_and_update().clone();
+        let previous = self.known.replace(current.clone()).unwrap_or_default();
+        let changes = changes(&previous, &current);
 
         // Remove the old addresses of all changed nodes from the index before adding new addresses.
         // Otherwise, an address that has moved between nodes could be added and then removed.
-        for TargetAddresses { health, router, .. } in
-            changes.keys().filter_map(|node| probed.remove(node))
-        {
-            self.nodes.remove(&health);
-            self.nodes.remove(&router);
+        for old in changes.keys().filter_map(|node| previous.get(node)) {
+            self.nodes.remove(&old.health);
+            self.nodes.remove(&old.router);
+        }
+        for (node, new) in &changes {
+            let addresses = new.iter().flat_map(|new| [new.health, new.router]);
+            self.nodes
+                .extend(addresses.map(|address| (address, node.clone())));
         }
 
-        for (node, addresses) in changes
-            .iter()
-            .filter_map(|(node, addresses)| Some((node, (*addresses)?)))
-        {
-            self.nodes.extend(
-                [addresses.health, addresses.router].map(|address| (address, node.clone())),
-            );
-            probed.insert(node.clone(), addresses);
-        }
-
+        let now = Instant::now();
         let addresses = changes
             .iter()
             .map(|(node, target)| (node.clone(), target.map(|target| target.health)));
-        self.prober
-            .change_targets(Instant::now(), addresses.collect());
+        self.prober.change_nodes(now, addresses.collect());
         for (node, target) in &changes {
             self.prober
                 .set_packet_len(node, target.and_then(|target| target.packet_len));
         }
+
+        self.prober
+            .recheck(now, std::mem::take(&mut self.formerly_unreachable));
+    }
+
+    /// Tells the prober which nodes the other parts of the agent depend on.
+    fn update_interest(&mut self) {
+        let mut interest = self.inputs.service_interest.borrow().clone();
+        let needed_nodes = self.inputs.needed_nodes.borrow();
+        let wireguard = self.inputs.wireguard.borrow();
+
+        let other_nodes = needed_nodes.iter().chain(&wireguard.silent_nodes);
+        interest.used.extend(other_nodes.cloned());
+        self.prober.set_interest(Instant::now(), interest);
     }
 
     fn send_due(&mut self, now: Instant) {
+        if let Some(excused) = self.inputs.wireguard.borrow().excused(now) {
+            self.prober.excuse_silence(now, excused);
+        }
+
         for probe in self.prober.due(now) {
             self.send(probe.address, |socket| {
                 socket.send(probe.address, probe.sequence, probe.len)
             });
         }
 
-        for (node, notice) in self.prober.due_notices(now) {
-            let Some(router) = self
-                .targets
-                .borrow()
-                .get(&node)
-                .map(|addresses| addresses.router)
-            else {
-                continue;
-            };
-            self.send(router, |socket| socket.send_notice(router, &notice));
+        for (Delivery { receiver, hops }, notice) in self.prober.due_notices(now) {
+            if let Some(TargetAddresses { router, .. }) = self.addresses_of(&receiver) {
+                self.send(router, |socket| socket.send_notice(router, &notice, hops));
+            }
         }
     }
 
+    fn addresses_of(&self, node: &NodeRef) -> Option<TargetAddresses> {
+        self.known.as_ref()?.get(node).copied()
+    }
+
     fn send_inquiry(&self, node: &NodeRef, message: &InquiryMessage) {
-        let target = self.targets.borrow().get(node).copied();
+        let target = self.addresses_of(node);
         if let Some(TargetAddresses {
             router,
             is_cilium: false,
@@ -364,11 +448,15 @@ impl HealthProber {
                         (Some(node), Message::Reply(sequence)) => {
                             self.prober.on_reply(Instant::now(), node, sequence);
                         }
-                        (Some(node), Message::Notice(notice)) => {
-                            self.prober.on_notice(Instant::now(), node, &notice);
+                        (Some(node), Message::Notice { notice, hops }) => {
+                            self.prober.on_notice(Instant::now(), node, &notice, hops);
                         }
                         (Some(node), Message::Inquiry(message)) => {
-                            let _ = self.inquiries.sender.try_send((node.clone(), message));
+                            let _ = self
+                                .inputs
+                                .inquiries
+                                .sender
+                                .try_send((node.clone(), message));
                         }
                         (None, _) => {}
                     },
@@ -383,35 +471,50 @@ impl HealthProber {
         Ok(())
     }
 
-    /// Publishes the probe results if a node's reachability has changed, or if the prober has
-    /// started or finished waiting for the first results of new nodes. Otherwise, publishes once
-    /// per `PATHS_INTERVAL` to refresh round-trip times.
+    /// Publishes the probe results if the probed nodes or their reachability have changed, or if the
+    /// prober has started or finished waiting for the first results of new nodes. Otherwise,
+    /// publishes once per `PATHS_INTERVAL` to refresh round-trip times.
     fn publish(&mut self) {
-        let settled = self.probed.is_some() && self.prober.is_settled();
+        let previous_health = self.health.borrow();
+        let settled = self.known.is_some() && self.prober.is_settled();
         let is_due = self
             .published_at
             .is_none_or(|published_at| published_at.elapsed() >= PATHS_INTERVAL);
-        let previous_health = self.health.borrow();
-        let has_changed = self.prober.reachability_changes() != self.published_changes;
-        if !has_changed && previous_health.settled == settled && !is_due {
+        let has_new_reachability =
+            self.prober.reachability_changes() != self.published_reachability;
+        let has_new_targets = self.prober.target_changes() != self.published_targets
+            || (self.known.is_some() && previous_health.probed_nodes.is_none());
+        if !(is_due
+            || has_new_reachability
+            || has_new_targets
+            || previous_health.settled != settled)
+        {
             return;
         }
 
         let mut reachability = Arc::clone(&previous_health.reachability);
-        if has_changed {
+        if has_new_reachability {
             reachability = Arc::new(self.prober.reachability());
             log_changes(&previous_health.reachability, &reachability);
         }
 
         let paths = self.prober.paths();
+        let probed_nodes = if has_new_targets {
+            Some(Arc::new(paths.keys().cloned().collect()))
+        } else {
+            previous_health.probed_nodes.clone()
+        };
         let quality = previous_health.quality.next(&self.cluster, &paths);
         log_quality(&previous_health.quality, &quality, &reachability);
         drop(previous_health);
 
         self.published_at = Some(Instant::now());
-        self.published_changes = self.prober.reachability_changes();
+        self.published_reachability = self.prober.reachability_changes();
+        self.published_targets = self.prober.target_changes();
         self.health.send_replace(Health {
             reachability,
+            probed_nodes,
+            sampling: self.prober.sampling(),
             mtus: PathMtus::of(&paths),
             quality,
             paths,
@@ -420,22 +523,20 @@ impl HealthProber {
     }
 }
 
-/// Returns the nodes to probe that are new or have changed addresses. Removed nodes map to `None`.
+/// Returns the nodes that are new or have changed addresses. Removed nodes map to `None`.
 fn changes(
     old_targets: &Targets,
     new_targets: &Targets,
 ) -> BTreeMap<NodeRef, Option<TargetAddresses>> {
-    let pairs = merge_join_by(old_targets, new_targets, |(old_node, _), (new_node, _)| {
-        old_node.cmp(new_node)
+    let changes = old_targets.diff(new_targets).map(|item| match item {
+        DiffItem::Add(node, addresses)
+        | DiffItem::Update {
+            new: (node, addresses),
+            ..
+        } => (node.clone(), Some(*addresses)),
+        DiffItem::Remove(node, _) => (node.clone(), None),
     });
-    let changed = pairs.filter_map(|target| match target {
-        Both((_, old_addresses), (_, new_addresses)) if old_addresses == new_addresses => None,
-        Both(_, (node, addresses)) | Right((node, addresses)) => {
-            Some((node.clone(), Some(*addresses)))
-        }
-        Left((node, _)) => Some((node.clone(), None)),
-    });
-    changed.collect()
+    changes.collect()
 }
 
 /// Waits until one of the sockets has a packet.
@@ -486,5 +587,12 @@ fn log_changes(old_state: &Reachability, new_state: &Reachability) {
     }
     for node in old_state.unreachable.difference(&new_state.unreachable) {
         info!(%node, "node replies to probes again");
+    }
+
+    for cluster in new_state.down_clusters.difference(&old_state.down_clusters) {
+        warn!(%cluster, "no probed node of a cluster replies, so all of its nodes count as unreachable");
+    }
+    for cluster in old_state.down_clusters.difference(&new_state.down_clusters) {
+        info!(%cluster, "a cluster replies to probes again");
     }
 }

@@ -18,7 +18,7 @@ use self::backend_health::OutlierDetector;
 use self::slow_start_file::SlowStartFile;
 use self::sockets::{DrainedSockets, SocketTerminator};
 use crate::datapath::OpenDatapath;
-use crate::health::InquiryChannel;
+use crate::health::ServiceHandles;
 use crate::node::NodeContext;
 
 /// The flags for service load balancing.
@@ -42,8 +42,8 @@ pub(crate) struct ServiceArgs {
     kube_proxy_ports: bool,
 }
 
-/// Adds the background tasks for service load balancing. Outlier detection uses `inquiries` to ask
-/// the agents on other nodes about their backends.
+/// Adds the background tasks for service load balancing. Outlier detection uses `probes` to ask the
+/// agents on other nodes about their backends, and to say which nodes are in use.
 ///
 /// # Errors
 /// If a netlink socket cannot be opened.
@@ -51,12 +51,12 @@ pub(crate) fn start(
     node: &mut NodeContext<'_>,
     args: &ServiceArgs,
     datapath: &mut OpenDatapath,
-    inquiries: InquiryChannel,
+    probes: ServiceHandles,
 ) -> anyhow::Result<()> {
     start_health_ports(node, args, datapath);
     start_slow_start_file(node);
     start_socket_checks(node, datapath);
-    start_outlier_detection(node, datapath, inquiries)?;
+    start_outlier_detection(node, datapath, probes)?;
     address_announcer::start(node, datapath)
 }
 
@@ -125,7 +125,7 @@ fn start_socket_checks(node: &mut NodeContext<'_>, datapath: &OpenDatapath) {
 fn start_outlier_detection(
     node: &mut NodeContext<'_>,
     datapath: &mut OpenDatapath,
-    inquiries: InquiryChannel,
+    probes: ServiceHandles,
 ) -> anyhow::Result<()> {
     let maps = datapath
         .maps
@@ -136,7 +136,7 @@ fn start_outlier_detection(
         datapath.view.clone(),
         datapath.service_health.clone(),
         datapath.socket_checks.clone(),
-        inquiries,
+        probes,
     );
 
     node.report

@@ -28,18 +28,30 @@
 //!   survive a short interruption, so they are closed only after 5 s without a reply, when the node
 //!   counts as *lost*.
 //!
-//! In a large mesh, nodes share the work (`docs/decisions/0006-shared-probes.md`):
+//! Nodes share the work (`docs/decisions/0006-shared-probes.md`):
 //!
 //! - A node *watches* some targets, which means that it probes them at every interval ([`roles`]).
 //!   It probes all other targets in a slow round-robin *sweep*.
 //! - If a target stops or starts replying, the node sends a [`Notice`] to the other nodes.
 //! - A notice makes its receiver probe the target immediately. Only a node's own probes change
 //!   which nodes it considers reachable.
+//!
+//! In a large mesh, most nodes are not targets (`docs/decisions/0016-probes-and-sessions-by-use.md`):
+//!
+//! - The targets are the watched nodes, one node of each cluster, and the nodes that this node has
+//!   an [`Interest`] in. Other nodes count as reachable, and notices about them are ignored.
+//! - When a target fails, a sample of its cluster is probed too. If all targets in a cluster are
+//!   unreachable, its other nodes count as unreachable as well.
+//! - Notices are passed from node to node ([`relay`]), and only a limited number of targets are new at the
+//!   same time ([`admission`]).
 
+mod admission;
+mod directory;
 mod history;
 mod notices;
 mod path_mtu;
 mod path_quality;
+mod relay;
 mod roles;
 mod target;
 mod targets;
@@ -49,20 +61,28 @@ use std::net::IpAddr;
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
-use landbridge_kvstore_schema::{ClusterName, PathFault};
+use landbridge_kvstore_schema::{ClusterName, PathFault, ProbeSampling};
 
-pub use self::notices::Notice;
+use self::admission::{Admission, Admitted, MAX_NEW_TARGETS};
+use self::directory::{Directory, Entry};
 use self::notices::NoticeQueue;
+pub use self::notices::{Delivery, Notice};
 pub use self::path_mtu::PathMtus;
 pub use self::path_quality::PathQuality;
-use self::roles::Role;
+use self::relay::{MAX_HOPS, Relay};
+use self::roles::{Contacts, Role, Roles, SAMPLE_LEN, View};
 use self::target::{Change, SentProbe, Target};
 use self::targets::Targets;
 use crate::NodeRef;
 
-/// The time between two probes of the sweep, which probes in turn all nodes that are not probed
+/// The time between two probes of the sweep, which probes in turn all targets that are not probed
 /// continuously. It results in 30 probes per second.
 const SWEEP_INTERVAL: Duration = Duration::from_micros(33_334);
+/// The time between two probes of the sweep in a large mesh. It can be longer, because the sweep
+/// has only the nodes in use, and each of them is swept by all of its users.
+const SAMPLED_SWEEP_INTERVAL: Duration = Duration::from_millis(125);
+/// How long a healthy target is remembered after the reason to probe it is gone.
+const FORGET_TIME: Duration = Duration::from_secs(15);
 /// If two nodes of a cluster fail or recover within this time, all nodes of that cluster are
 /// probed.
 const ESCALATION_WINDOW: Duration = Duration::from_secs(2);
@@ -88,6 +108,9 @@ pub struct HealthOptions {
     /// The round-trip time above which a path is slow. The default of 400 ms exceeds the round trip
     /// between any two places that are connected by cable.
     pub max_round_trip: Duration,
+    /// The number of other nodes above which only some of them are probed. Default:
+    /// [`ProbeSampling::THRESHOLD`].
+    pub sampling_threshold: usize,
 }
 
 impl Default for HealthOptions {
@@ -99,6 +122,7 @@ impl Default for HealthOptions {
             loss_timeout: Duration::from_secs(5),
             packet_len: 1450,
             max_round_trip: Duration::from_millis(400),
+            sampling_threshold: ProbeSampling::THRESHOLD,
         }
     }
 }
@@ -132,12 +156,34 @@ pub struct Reachability {
     pub unreachable: BTreeSet<NodeRef>,
     /// Unreachable nodes without a reply for [`HealthOptions::loss_timeout`]. Connections to them are closed.
     pub lost: BTreeSet<NodeRef>,
+    /// The clusters in which no probed node is reachable. All of their nodes count as unreachable.
+    /// A cluster is listed only if some of its nodes may not be probed.
+    pub down_clusters: BTreeSet<ClusterName>,
 }
 
 impl Reachability {
     pub fn is_reachable(&self, node: &NodeRef) -> bool {
-        !self.unreachable.contains(node)
+        !self.unreachable.contains(node) && !self.down_clusters.contains(&node.cluster)
     }
+}
+
+/// The nodes whose health matters to this node. It has an effect only in a large mesh.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Interest {
+    /// The nodes that this node depends on now, such as those whose backends it calls. They are
+    /// swept.
+    pub used: BTreeSet<NodeRef>,
+    /// The nodes that the next connection may need. They are probed only after a notice about them
+    /// or their cluster.
+    pub candidates: BTreeSet<NodeRef>,
+}
+
+/// The targets whose probes this node has delayed itself. See [`Prober::excuse_silence`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Excused {
+    /// The targets that have never replied.
+    NewTargets,
+    AllTargets,
 }
 
 /// A health probe that the agent has to send to another node.
@@ -179,9 +225,15 @@ pub struct NodePath {
 pub struct Prober {
     options: HealthOptions,
     this_node: NodeRef,
+    directory: Directory,
+    interest: Interest,
+    contacts: Contacts,
     targets: Targets,
-    /// The time since which the choice of continuously probed nodes has been outdated, because a
-    /// node became reachable or unreachable.
+    admission: Admission,
+    /// When to look for targets that can be forgotten, or `None` if all targets are wanted.
+    next_cleanup: Option<Instant>,
+    /// The time since which the choice of targets and their roles has been outdated, for example
+    /// because a node became reachable or unreachable.
     roles_stale_since: Option<Instant>,
     /// The node that the round-robin sweep probed last, and when the next sweep probe is due. It is
     /// `None` if all nodes are probed at every interval.
@@ -190,6 +242,7 @@ pub struct Prober {
     /// change.
     last_changes: BTreeMap<ClusterName, (NodeRef, Instant)>,
     notices: NoticeQueue,
+    relay: Relay,
 }
 
 impl Prober {
@@ -198,35 +251,40 @@ impl Prober {
         Self {
             options,
             this_node,
+            directory: Directory::default(),
+            interest: Interest::default(),
+            contacts: Contacts::new(),
             targets: Targets::new(options),
+            admission: Admission::default(),
+            next_cleanup: None,
             roles_stale_since: None,
             sweep: None,
             last_changes: BTreeMap::new(),
             notices: NoticeQueue::default(),
+            relay: Relay::new(options.interval, ESCALATION_WINDOW),
         }
     }
 
-    /// Adds or updates the nodes to probe, and removes the nodes whose address is `None`. A known
-    /// node keeps its health state, even if its address changes.
-    pub fn change_targets(&mut self, now: Instant, changes: BTreeMap<NodeRef, Option<IpAddr>>) {
+    /// Adds or updates other nodes of the mesh, and removes the nodes whose address is `None`. A
+    /// known node keeps its health state, even if its address changes.
+    pub fn change_nodes(&mut self, now: Instant, changes: BTreeMap<NodeRef, Option<IpAddr>>) {
         self.last_changes
             .retain(|_, (node, _)| changes.get(node).is_none_or(Option::is_some));
 
-        // Spreads the probes over an interval, so that a thousand targets are not probed at once.
-        let times = spread(now, self.options.interval, changes.len());
-        for ((node, address), first_probe) in changes.into_iter().zip(times) {
+        for (node, address) in changes {
             let Some(address) = address else {
+                self.directory.remove(&node);
                 self.targets.remove(&node);
                 continue;
             };
-            if self
-                .targets
-                .update(&node, |target| target.set_address(address, now))
-                .is_none()
-            {
-                self.targets
-                    .insert(node, Target::new(address, first_probe, &self.options));
-            }
+
+            self.targets
+                .update(&node, |target| target.set_address(address, now));
+            self.directory.insert(Entry {
+                node,
+                address,
+                packet_len: self.options.packet_len,
+            });
         }
 
         self.assign_roles(now);
@@ -236,14 +294,44 @@ impl Prober {
     /// selects the default, [`HealthOptions::packet_len`].
     pub fn set_packet_len(&mut self, node: &NodeRef, len: Option<u16>) {
         let len = len.unwrap_or(u16::MAX).min(self.options.packet_len);
+
+        if let Some(entry) = self.directory.get_mut(node) {
+            entry.packet_len = len;
+        }
         self.targets
             .update(node, |target| target.set_packet_len(len));
+    }
+
+    pub fn set_interest(&mut self, now: Instant, interest: Interest) {
+        if interest.used != self.interest.used && self.sampling().peers {
+            self.roles_stale_since.get_or_insert(now);
+        }
+        self.interest = interest;
+    }
+
+    /// Probes the nodes that were unreachable when the previous agent stopped. Nothing else would
+    /// make them targets before their backends are used again.
+    pub fn recheck(&mut self, now: Instant, nodes: BTreeSet<NodeRef>) {
+        for node in nodes {
+            self.add_target(now, now, node, None);
+        }
+    }
+
+    /// Restarts the timeouts of some targets, because this node's own work delays their probes.
+    /// Call it before each call of [`due`](Self::due) for as long as the delay lasts.
+    pub fn excuse_silence(&mut self, now: Instant, excused: Excused) {
+        self.targets.update_each(
+            |_, target| excused == Excused::AllTargets || target.is_new(),
+            |_, target| target.excuse_silence(now),
+        );
     }
 
     /// Returns the health probes to send now, and marks nodes that have timed out as unreachable.
     pub fn due(&mut self, now: Instant) -> Vec<Probe> {
         let options = self.options;
         let mut probes = Vec::new();
+        self.forget_unwanted_targets(now);
+        self.admit(now, Vec::new());
         self.advance_sweep(now);
         for node in self.targets.due(now) {
             let sent = self.update_target(now, &node, |target| {
@@ -280,7 +368,7 @@ impl Prober {
 
     /// Returns the notices (requests that another node probe at once) to send now, each with its
     /// receiver. Call this method after [`due`](Self::due).
-    pub fn due_notices(&mut self, now: Instant) -> Vec<(NodeRef, Notice)> {
+    pub fn due_notices(&mut self, now: Instant) -> Vec<(Delivery, Notice)> {
         self.notices.due(now)
     }
 
@@ -295,17 +383,33 @@ impl Prober {
         }
     }
 
-    /// Handles a notice, in which another node asks this node to probe a node or cluster at once. A
-    /// node in another cluster may only send notices about its own cluster.
-    pub fn on_notice(&mut self, now: Instant, sender: &NodeRef, notice: &Notice) {
-        let is_allowed = [&self.this_node.cluster, notice.cluster()].contains(&&sender.cluster);
-        if is_allowed && let Some(sender) = self.targets.get(sender) {
-            // If the notice comes from an unreachable node, that node may have mistaken its own
-            // network outage for the failure or recovery of a whole cluster. In that case, probe
-            // only the nodes that are currently marked as unreachable.
-            let only_unreachable = !sender.is_reachable() && matches!(notice, Notice::Cluster(_));
-            self.probe_reported_nodes(now, notice, only_unreachable);
+    /// Handles a notice, in which another node asks this node to probe a node or cluster at once,
+    /// and to pass the notice on if it has [`hops`](Delivery::hops) left. A node in another
+    /// cluster may only send notices about its own cluster.
+    pub fn on_notice(&mut self, now: Instant, sender: &NodeRef, notice: &Notice, hops: u8) {
+        let is_from_peer = sender.cluster != self.this_node.cluster;
+        let is_allowed = !is_from_peer || sender.cluster == *notice.cluster();
+        if !is_allowed || self.directory.get(sender).is_none() {
+            return;
         }
+
+        // If the notice comes from an unreachable node, that node may have mistaken its own network
+        // outage for the failure or recovery of a whole cluster. In that case, probe only the nodes
+        // that are currently marked as unreachable.
+        let is_sender_reachable = self.targets.get(sender).is_none_or(Target::is_reachable);
+        let only_unreachable = !is_sender_reachable && matches!(notice, Notice::Cluster(_));
+        self.probe_reported_nodes(now, notice, only_unreachable);
+        if hops == 0 || only_unreachable {
+            return;
+        }
+
+        // The node at which a notice enters the cluster checks it, even without an interest of its
+        // own. The apiserver would otherwise not learn of a failed node that no local node uses.
+        if is_from_peer && let Notice::Node(node) = notice {
+            self.probe_once(node);
+            self.admit(now, Vec::new());
+        }
+        self.pass_on(now, notice, hops);
     }
 
     /// Returns when to call [`due`](Self::due) next, or `None` if there are no nodes to probe. The
@@ -316,6 +420,7 @@ impl Prober {
             self.targets.deadline(),
             sweep,
             self.roles_stale_since,
+            self.next_cleanup,
             self.notices.deadline(),
         ]
         .into_iter()
@@ -323,12 +428,26 @@ impl Prober {
         .min()
     }
 
-    /// Whether every probed node has either replied or timed out.
+    /// Whether every node to probe has either replied or timed out.
     ///
-    /// This takes at most 1.65 s after the first nodes are added, provided that [`due`](Self::due)
-    /// is called on time.
-    pub const fn is_settled(&self) -> bool {
-        !self.targets.has_new()
+    /// With up to 200 nodes to probe, this takes at most 1.65 s after the first nodes are added,
+    /// provided that [`due`](Self::due) is called on time.
+    pub fn is_settled(&self) -> bool {
+        self.targets.new_count() == 0 && self.admission.is_empty()
+    }
+
+    /// Returns the clusters in which only some nodes are probed.
+    pub fn sampling(&self) -> ProbeSampling {
+        ProbeSampling::new(
+            self.directory.nodes_of(&self.this_node.cluster).len(),
+            self.directory.len(),
+            self.options.sampling_threshold,
+        )
+    }
+
+    /// A counter that grows whenever the set of nodes in [`paths`](Self::paths) changes.
+    pub const fn target_changes(&self) -> u64 {
+        self.targets.membership_changes()
     }
 
     pub fn reachability(&self) -> Reachability {
@@ -357,63 +476,217 @@ impl Prober {
             .for_each(|(_, due)| *due += Duration::from_hours(1));
     }
 
-    /// Applies `change` to a node's probe state. If the node becomes reachable or unreachable, the
-    /// choice of continuously probed nodes is marked as outdated.
+    /// Applies `change` to a node's probe state. If that may change which nodes are reachable, the
+    /// choice of targets and roles is marked as outdated.
     fn update_target<T>(
         &mut self,
         now: Instant,
         node: &NodeRef,
         change: impl FnOnce(&mut Target) -> Option<T>,
     ) -> Option<T> {
+        let reachability = self.targets.reachability();
+        let is_cluster_down = reachability.down_clusters.contains(&node.cluster);
+
         self.targets.update(node, |target| {
             let was_reachable = target.is_reachable();
             let result = change(target);
-            if target.is_reachable() != was_reachable {
+
+            let revives_cluster = is_cluster_down && target.is_replying();
+            if target.is_reachable() != was_reachable || revives_cluster {
                 self.roles_stale_since.get_or_insert(now);
             }
             result
         })?
     }
 
+    fn view(&self) -> View<'_> {
+        View {
+            this_node: &self.this_node,
+            directory: &self.directory,
+            reachability: self.targets.reachability(),
+            sampling: self.sampling(),
+        }
+    }
+
+    /// Decides again which nodes to probe, and how often.
     fn assign_roles(&mut self, now: Instant) {
         self.roles_stale_since = None;
-        let nodes: Vec<_> = self
-            .targets
-            .iter()
-            .map(|(node, target)| (node, target.is_reachable()))
-            .collect();
-        let roles = roles::assign(&self.this_node, &nodes);
-        let has_swept = roles.contains(&Role::Swept);
+        self.update_down_clusters();
 
-        let mut roles = roles.into_iter();
+        let mut roles = self.wanted_roles();
         self.targets.update_each(
             |_, _| true,
-            |target| {
-                target.set_role(
-                    roles.next().expect("each target has a role"),
-                    now,
-                    &self.options,
-                );
-            },
+            |node, target| target.set_role(roles.remove(node), now, &self.options),
         );
 
-        // Start the round-robin sweep after this node's name, so that nodes do not all probe the
-        // same target at once.
-        let start = || (self.this_node.clone(), now + SWEEP_INTERVAL);
-        self.sweep = has_swept.then(|| self.sweep.take().unwrap_or_else(start));
+        // The remaining nodes are not targets yet. Watched nodes do not wait for their turn, because
+        // other nodes rely on this node's reports, and because there are few of them.
+        let (watched, swept): (Roles, Roles) = roles
+            .into_iter()
+            .partition(|(_, role)| *role != Role::Swept);
+        self.admission.set_wanted(swept.into_keys().collect());
+        let watched = watched.into_iter().map(|(node, role)| (node, Some(role)));
+        self.admit(now, watched.collect());
+
+        if self.targets.values().any(|target| !target.is_wanted()) {
+            self.next_cleanup.get_or_insert(now + FORGET_TIME);
+        }
+        if self.targets.values().any(Target::is_swept) {
+            self.start_sweep(now);
+        } else {
+            self.sweep = None;
+        }
+    }
+
+    /// Returns the nodes that this node has a lasting reason to probe.
+    fn wanted_roles(&mut self) -> Roles {
+        let mut contacts = std::mem::take(&mut self.contacts);
+        let view = self.view();
+        let mut roles = view.assign(&mut contacts);
+
+        let clusters_with_failures = self.unreachable_counts().into_keys();
+        let samples = clusters_with_failures.flat_map(|cluster| view.sample(cluster));
+        for node in self.interest.used.iter().chain(samples) {
+            if self.directory.get(node).is_some() {
+                roles.entry(node.clone()).or_insert(Role::Swept);
+            }
+        }
+
+        self.contacts = contacts;
+        roles
+    }
+
+    /// Returns the number of unreachable targets in each sampled cluster that has any.
+    fn unreachable_counts(&self) -> BTreeMap<&ClusterName, usize> {
+        let view = self.view();
+
+        let mut counts = BTreeMap::new();
+        for node in &view.reachability.unreachable {
+            if view.is_sampled(&node.cluster) {
+                *counts.entry(&node.cluster).or_default() += 1;
+            }
+        }
+        counts
+    }
+
+    /// Finds the clusters in which no target replies, although their whole sample was probed.
+    fn update_down_clusters(&mut self) {
+        let view = self.view();
+        let is_unreachable = |node| view.reachability.unreachable.contains(node);
+
+        let mut down_clusters = BTreeSet::new();
+        for (cluster, unreachable_count) in self.unreachable_counts() {
+            // A sample changes when nodes join or leave. That must not end an outage.
+            let was_down = view.reachability.down_clusters.contains(cluster);
+            let is_still_down = was_down && unreachable_count >= SAMPLE_LEN / 2;
+            if is_still_down || view.sample(cluster).all(is_unreachable) {
+                down_clusters.insert(cluster.clone());
+            }
+        }
+        for (node, target) in self.targets.iter() {
+            if target.is_replying() {
+                down_clusters.remove(&node.cluster);
+            }
+        }
+
+        self.admission
+            .retain_reported(|node| !down_clusters.contains(&node.cluster));
+        self.targets.set_down_clusters(down_clusters);
+    }
+
+    /// Makes targets of the `urgent` nodes, and of as many waiting nodes as may be new at once.
+    fn admit(&mut self, now: Instant, urgent: Vec<(NodeRef, Option<Role>)>) {
+        let mut admitted = urgent;
+        while self.targets.new_count() + admitted.len() < MAX_NEW_TARGETS
+            && let Some(Admitted { node, is_wanted }) = self.admission.pop()
+        {
+            admitted.push((node, is_wanted.then_some(Role::Swept)));
+        }
+
+        // Spread the first probes over an interval, so that later probes are spread too.
+        let times = spread(now, self.options.interval, admitted.len());
+        for ((node, role), time) in admitted.into_iter().zip(times) {
+            self.add_target(now, time, node, role);
+        }
+    }
+
+    /// Starts to probe a node at `earliest` or a little later, unless it is unknown or already a
+    /// target. Without a role, the target is forgotten after it has replied.
+    fn add_target(&mut self, now: Instant, earliest: Instant, node: NodeRef, role: Option<Role>) {
+        let Some(entry) = self.directory.get(&node) else {
+            return;
+        };
+        if self.targets.contains_key(&node) {
+            if role.is_some() {
+                self.roles_stale_since.get_or_insert(now);
+            }
+            return;
+        }
+
+        let first_probe = self.admission.reserve_start(now).max(earliest);
+        let mut target = Target::new(entry.address, first_probe, &self.options);
+        target.set_packet_len(entry.packet_len);
+        target.set_role(role, now, &self.options);
+
+        if target.is_swept() {
+            self.start_sweep(now);
+        }
+        if role.is_none() {
+            self.next_cleanup.get_or_insert(now + FORGET_TIME);
+        }
+        self.targets.insert(node, target);
+    }
+
+    /// Queues a node that is not a target for a check.
+    fn probe_once(&mut self, node: &NodeRef) {
+        if self.directory.get(node).is_some() && !self.targets.contains_key(node) {
+            self.admission.add_reported(node.clone());
+        }
+    }
+
+    fn forget_unwanted_targets(&mut self, now: Instant) {
+        if self.next_cleanup.take_if(|due| *due <= now).is_none() {
+            return;
+        }
+
+        let forgotten: Vec<NodeRef> = self
+            .targets
+            .iter()
+            .filter(|(_, target)| target.can_be_forgotten(now, FORGET_TIME))
+            .map(|(node, _)| node.clone())
+            .collect();
+        for node in &forgotten {
+            self.targets.remove(node);
+        }
+
+        if self.targets.values().any(|target| !target.is_wanted()) {
+            self.next_cleanup = Some(now + FORGET_TIME);
+        }
+    }
+
+    /// Starts the round-robin sweep unless it is running. It begins after this node's name, so that
+    /// nodes do not all probe the same target at once.
+    fn start_sweep(&mut self, now: Instant) {
+        self.sweep
+            .get_or_insert_with(|| (self.this_node.clone(), now + SWEEP_INTERVAL));
     }
 
     fn advance_sweep(&mut self, now: Instant) {
+        let interval = if self.sampling().peers {
+            SAMPLED_SWEEP_INTERVAL
+        } else {
+            SWEEP_INTERVAL
+        };
         let Some((last_target, due)) = self.sweep.as_mut().filter(|(_, due)| *due <= now) else {
             return;
         };
-        *due = (*due + SWEEP_INTERVAL).max(now);
+        *due = (*due + interval).max(now);
 
         let mut next_targets = self
             .targets
             .range((Excluded(&*last_target), Unbounded))
             .chain(self.targets.iter());
-        let Some((node, _)) = next_targets.find(|(_, target)| target.role() == Role::Swept) else {
+        let Some((node, _)) = next_targets.find(|(_, target)| target.is_swept()) else {
             return;
         };
         last_target.clone_from(node);
@@ -456,18 +729,58 @@ impl Prober {
             Notice::Node(node.clone())
         };
 
-        // Report that the probed node has failed or recovered, unless other nodes are assigned to
-        // report on it. If it is in the local cluster, notify the nodes of all clusters. Otherwise,
-        // notify only the local cluster's nodes.
         let is_reported_by_others = self.targets[node].role() == Role::Watched;
         if !is_reported_by_others {
-            let local_cluster = &self.this_node.cluster;
-            let receivers = self
-                .targets
-                .keys()
-                .filter(|receiver| cluster == local_cluster || receiver.cluster == *local_cluster);
-            self.notices.push(now, notice, receivers.cloned().collect());
+            self.announce(now, notice);
         }
+    }
+
+    /// Sends a notice about a change that this node has detected. A change in the local cluster goes
+    /// to the nodes of all clusters, and any other change only to the local nodes.
+    fn announce(&mut self, now: Instant, notice: Notice) {
+        let view = self.view();
+        let is_local_change = *notice.cluster() == self.this_node.cluster;
+
+        let mut deliveries = Vec::new();
+        for (cluster, nodes) in self.directory.clusters() {
+            if !is_local_change && *cluster != self.this_node.cluster {
+                continue;
+            }
+
+            if !view.is_sampled(cluster) {
+                deliveries.extend(direct_deliveries(nodes));
+            } else if let Some(contact) = self.contacts.get(cluster) {
+                deliveries.push(Delivery {
+                    receiver: contact.clone(),
+                    hops: MAX_HOPS,
+                });
+            }
+        }
+
+        if view.sampling.own_cluster {
+            self.pass_on(now, &notice, MAX_HOPS);
+        }
+        self.notices.push(now, notice, deliveries);
+    }
+
+    /// Passes a notice on within the local cluster. It must have at least one hop left.
+    fn pass_on(&mut self, now: Instant, notice: &Notice, hops: u8) {
+        let Some(notice) = self.relay.accept(now, notice) else {
+            return;
+        };
+
+        let deliveries = if self.sampling().own_cluster {
+            let deliver = |neighbour: &NodeRef| Delivery {
+                receiver: neighbour.clone(),
+                hops: hops.min(MAX_HOPS) - 1,
+            };
+            relay::neighbours(&self.this_node, &self.directory)
+                .map(deliver)
+                .collect()
+        } else {
+            direct_deliveries(self.directory.nodes_of(&self.this_node.cluster)).collect()
+        };
+        self.notices.push(now, notice, deliveries);
     }
 
     /// Schedules probes of the node or cluster that is reported to have failed or recovered.
@@ -491,12 +804,47 @@ impl Prober {
                     .filter(|(node, target)| is_selected(node, target))
                     .count();
                 let mut times = spread(now, options.fast_interval(), count);
-                self.targets.update_each(is_selected, |target| {
+                self.targets.update_each(is_selected, |_, target| {
                     target.on_notice(times.next().unwrap_or(now), &options);
                 });
             }
         }
+
+        let is_cluster_down = self
+            .targets
+            .reachability()
+            .down_clusters
+            .contains(notice.cluster());
+        if !only_unreachable && !is_cluster_down {
+            self.probe_candidates(notice);
+            self.admit(now, Vec::new());
+        }
     }
+
+    /// Queues the nodes that a notice is about, as far as the next connections may need them.
+    fn probe_candidates(&mut self, notice: &Notice) {
+        let candidates = &self.interest.candidates;
+        let nodes: Vec<NodeRef> = match notice {
+            Notice::Node(node) => candidates.get(node).into_iter().cloned().collect(),
+            Notice::Cluster(cluster) => {
+                let nodes = self.directory.nodes_of(cluster).iter();
+                let nodes = nodes.filter_map(|entry| candidates.get(&entry.node));
+                nodes.cloned().collect()
+            }
+        };
+
+        for node in &nodes {
+            self.probe_once(node);
+        }
+    }
+}
+
+/// Returns deliveries to all of `nodes`, which do not pass the notice on.
+fn direct_deliveries(nodes: &[Entry]) -> impl Iterator<Item = Delivery> {
+    nodes.iter().map(|entry| Delivery {
+        receiver: entry.node.clone(),
+        hops: 0,
+    })
 }
 
 /// Returns `count` evenly spaced instants in the period of `duration` that begins at `start`.

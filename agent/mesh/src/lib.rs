@@ -49,6 +49,7 @@ mod address_ranges;
 mod names;
 
 pub use announcement::address_claims::{AddressClaims, ClaimAction, ClaimKind, MacAddress};
+pub use announcement::announcing_node::Announcements;
 pub use encryption::{
     DevicePeer, EncryptedNode, Encryption, EncryptionPlan, KEEPALIVE_SECONDS, NextAttempt,
     PeerChange, Peers, Rotation, RotationStep, wireguard_mtu,
@@ -59,7 +60,8 @@ pub use forwarding::{
     PlannedLink,
 };
 pub use health::{
-    HealthOptions, NodePath, Notice, PathMtus, PathQuality, Probe, Prober, Reachability,
+    Delivery, Excused, HealthOptions, Interest, NodePath, Notice, PathMtus, PathQuality, Probe,
+    Prober, Reachability,
 };
 pub use maps::limits::{FullMap, MapLimits};
 pub use maps::{MapContents, MapWrite, ServiceSpec};

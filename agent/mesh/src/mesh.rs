@@ -31,7 +31,7 @@ use landbridge_kvstore_schema::{
     LocalService, NamespacedName, Node, NumericIdentity, ObjectName, cluster_of_config_key,
 };
 
-use crate::announcement::announcing_node::Gateways;
+use crate::announcement::announcing_node::{Announcements, Gateways};
 use crate::forwarding::ForwardedRoutes;
 use crate::nodes::ipcache::Ipcache;
 use crate::nodes::numbers::NodeNumbers;
@@ -40,6 +40,7 @@ use crate::policy::Policies;
 use crate::prefilter::PrefilterLists;
 use crate::records::Records;
 use crate::routing::{RouteNeeds, Routing};
+use crate::services::has_uncounted_traffic;
 use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
@@ -649,7 +650,8 @@ impl Mesh {
     }
 
     /// Returns the backends and outlier detection settings of the services with the given IDs, or
-    /// of all services if `ids` is `None`. Services with a connection limit are always included.
+    /// of all services if `ids` is `None`. Services with a connection limit, and those whose
+    /// traffic the datapath does not count, are always included.
     pub fn called_services(&self, ids: Option<&BTreeSet<u32>>) -> BTreeMap<u32, CalledService> {
         let topology = self.current_topology();
         let peer_records = self.peer_records();
@@ -663,7 +665,8 @@ impl Mesh {
             .filter_map(|(name, id)| {
                 let service = self.records.services.get(name)?;
                 let has_limit = service.balance.failover.passive_health.max_connections > 0;
-                (has_limit || ids.is_none_or(|ids| ids.contains(id)))
+                let is_requested = ids.is_none_or(|ids| ids.contains(id));
+                (is_requested || has_limit || has_uncounted_traffic(service))
                     .then(|| (*id, parts.called(name, service)))
             });
         called.collect()
@@ -713,6 +716,11 @@ impl Mesh {
     /// Returns the load balancer addresses that this node should announce, as of the last
     /// computation of the map contents. Returns `None` before the first computation.
     pub fn announced_here(&self) -> Option<BTreeMap<IpAddr, ClaimKind>> {
+        Some(self.announcements()?.claims)
+    }
+
+    /// Like [`Mesh::announced_here`], but also returns the nodes that announce the other addresses.
+    pub fn announcements(&self) -> Option<Announcements> {
         let topology = self.caches.last_topology.as_ref()?;
         let no_peers = BTreeMap::new();
         let gateways = Gateways {
@@ -722,7 +730,7 @@ impl Mesh {
         };
         Some(
             self.service_parts(topology, &no_peers)
-                .announced_here(&self.records.services, &gateways),
+                .announcements(&self.records.services, &gateways),
         )
     }
 

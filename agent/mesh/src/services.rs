@@ -432,6 +432,7 @@ impl<'a> Services<'a> {
         let mut dsr = BTreeSet::new();
         let mut avoided = BTreeSet::new();
         let mut own_pods = BTreeSet::new();
+        let mut nodes = BTreeMap::new();
         let has_limit = service.balance.failover.passive_health.max_connections > 0;
         for candidate in &candidates {
             let Some(cluster) = clusters.get(&candidate.cluster) else {
@@ -442,6 +443,9 @@ impl<'a> Services<'a> {
                 && pod.namespace == name.namespace
             {
                 own_pods.insert(candidate.address.into());
+            }
+            if let Some(node) = &candidate.node {
+                nodes.insert(candidate.address.into(), node.clone());
             }
 
             for (_, protocol, port) in &candidate.ports {
@@ -478,6 +482,8 @@ impl<'a> Services<'a> {
             avoided,
             dsr,
             own_pods,
+            nodes,
+            has_uncounted_traffic: has_uncounted_traffic(service),
             in_service,
         }
     }
@@ -652,6 +658,7 @@ impl<'a> Services<'a> {
                 cluster: source.cluster_id,
                 share: self.traffic.share(name, cluster, node_name),
                 is_removed: self.traffic.removes(name, cluster, node_name),
+                node: node.cloned(),
                 location: Location::OtherCluster,
                 is_draining: false,
                 is_unreachable: node.is_some_and(|node| !self.reachability.is_reachable(node)),
@@ -715,7 +722,10 @@ impl<'a> Services<'a> {
             is_draining,
             path_fault: node.as_ref().and_then(|node| self.path_fault(node)),
             is_unreachable: !is_on_this_node
-                && node.is_some_and(|node| !self.reachability.is_reachable(&node)),
+                && node
+                    .as_ref()
+                    .is_some_and(|node| !self.reachability.is_reachable(node)),
+            node,
             nearness: self.place().nearness(backend.hints.as_deref()),
             address,
             ports: self.usable_ports(
@@ -1013,4 +1023,10 @@ fn first_id(name: &NamespacedName) -> u32 {
 
 fn next_id(id: u32) -> u32 {
     id.wrapping_add(1).max(1)
+}
+
+/// Whether a service has an SCTP port, whose traffic the datapath does not count.
+pub(crate) fn has_uncounted_traffic(service: &LocalService) -> bool {
+    let mut protocols = service.ports.iter().map(|port| port.protocol);
+    protocols.any(|protocol| protocol_numbers(protocol).contains(&SCTP))
 }

@@ -32,8 +32,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{
-    ForwardedRoutes, MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass, PassScope,
-    Problem as MeshProblem, Reachability,
+    Announcements, ForwardedRoutes, MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass,
+    PassScope, Problem as MeshProblem, Reachability,
 };
 use landbridge_bpf_loader::DatapathError;
 use landbridge_checks::{self as checks, Problem};
@@ -666,24 +666,41 @@ impl Reconciler {
             PassScope::Parts => self.write_changed_routes(&nodes).await,
             PassScope::Everything => self.write_all_routes().await,
         }
+
+        // Probes need the routes, and writing thousands of them takes longer than a probe's timeout.
+        self.update_probe_targets(scope, &nodes);
         scope
     }
 
     /// Publishes the reconciliation results that the other parts of the agent act on.
     fn publish_plan(&self, scope: PassScope, nodes: &[NodeChange]) {
-        self.update_probe_targets(scope, nodes);
-
         let have_nodes_changed = scope == PassScope::Everything || !nodes.is_empty();
         if have_nodes_changed && self.datapath.is_guarded() {
             self.publish_encryption_plan();
         }
 
         send_if_changed(&self.plan.health_checks, self.mesh.health_checks());
-        send_if_changed(&self.plan.announced_addresses, self.mesh.announced_here());
+        self.publish_announcements();
         send_if_changed(&self.plan.prefilter, Some(self.mesh.prefilter()));
         if self.datapath.network().routing == Routing::Overlay {
             send_if_changed(&self.plan.return_probes, self.mesh.return_probes());
         }
+    }
+
+    /// Publishes the addresses to announce, and the nodes whose health that choice depends on.
+    fn publish_announcements(&self) {
+        let Some(Announcements { claims, mut nodes }) = self.mesh.announcements() else {
+            return;
+        };
+        send_if_changed(&self.plan.announced_addresses, Some(claims));
+
+        // A node with outdated records is a problem only if it is alive.
+        for problem in &self.problems {
+            if let MeshProblem::ReusedAddress { node, .. } = problem {
+                nodes.insert(node.clone());
+            }
+        }
+        send_if_changed(&self.plan.needed_nodes, nodes);
     }
 
     fn publish_encryption_plan(&self) {

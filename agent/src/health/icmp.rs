@@ -11,8 +11,11 @@ use std::task::{Context, Poll};
 use landbridge_agent_mesh::{InquiryMessage, Notice};
 use rustix::net::sockopt::{
     Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
+    set_socket_recv_buffer_size_force,
 };
-use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, ipproto, socket_with};
+use rustix::net::{
+    AddressFamily, RecvFlags, SocketFlags, SocketType, bind, ipproto, recvfrom, socket_with,
+};
 use tokio::net::UdpSocket;
 
 /// The message type of an echo request in ICMP and in ICMPv6.
@@ -30,8 +33,12 @@ const ECHO_LEN: usize = SECRET.end;
 /// The ICMP receive buffer size in bytes. It fits the longest health notice from another agent.
 /// Longer packets are truncated.
 const PACKET_LEN: usize = 512;
+/// The size of a socket's receive buffer. The default holds only 90 replies of full size, which is
+/// less than arrives while a busy agent waits for a CPU.
+const SOCKET_BYTES: usize = 2 << 20;
 /// Marks an echo request as a notice, which asks another agent to probe a node or cluster
-/// immediately. The name of that node or cluster follows, zero-padded to an even length.
+/// immediately. The name of that node or cluster follows, zero-padded to an even length. The
+/// sequence number is the notice's hop limit, which older agents ignore.
 const NOTICE: Echo = Echo {
     identifier: 0,
     secret: u64::from_be_bytes(*b"lbnotice"),
@@ -47,7 +54,10 @@ const INQUIRY: Echo = Echo {
 pub(crate) enum Message {
     /// The reply to the probe with this sequence number.
     Reply(u16),
-    Notice(Notice),
+    Notice {
+        notice: Notice,
+        hops: u8,
+    },
     Inquiry(InquiryMessage),
 }
 
@@ -96,8 +106,9 @@ impl Echo {
         };
 
         if header_matches(REQUEST, NOTICE) {
-            return Notice::parse(str::from_utf8(data).ok()?.trim_end_matches('\0'))
-                .map(Message::Notice);
+            let notice = Notice::parse(str::from_utf8(data).ok()?.trim_end_matches('\0'))?;
+            let hops = sequence.try_into().ok()?;
+            return Some(Message::Notice { notice, hops });
         }
         if header_matches(REQUEST, INQUIRY) {
             let json = data.strip_suffix(&[0]).unwrap_or(data);
@@ -146,6 +157,9 @@ impl EchoSocket {
             IpAddr::V6(_) => set_ipv6_mtu_discover(&socket, Ipv6PathMtuDiscovery::PROBE)?,
         }
 
+        // This fails in a user namespace, where the default size has to do.
+        let _ = set_socket_recv_buffer_size_force(&socket, SOCKET_BYTES);
+
         bind(&socket, &SocketAddr::new(address, 0))?;
         Ok(Self {
             socket: UdpSocket::from_std(socket.into())?,
@@ -183,8 +197,8 @@ impl EchoSocket {
 
     /// Tells the agent on another node that a node or cluster has stopped or resumed answering
     /// probes. `address` is the gateway IP of the receiving node's pods.
-    pub(crate) fn send_notice(&self, address: IpAddr, notice: &Notice) -> io::Result<()> {
-        let request = NOTICE.request(0, notice.to_string().as_bytes(), self.is_ipv6);
+    pub(crate) fn send_notice(&self, address: IpAddr, notice: &Notice, hops: u8) -> io::Result<()> {
+        let request = NOTICE.request(hops.into(), notice.to_string().as_bytes(), self.is_ipv6);
         self.socket
             .try_send_to(&request, SocketAddr::new(address, 0))
             .map(drop)
@@ -205,7 +219,19 @@ impl EchoSocket {
     /// Returns [`io::ErrorKind::WouldBlock`] if no packet is waiting, or any other socket error.
     pub(crate) fn receive(&self) -> io::Result<Option<(IpAddr, Message)>> {
         let mut packet = [0; PACKET_LEN];
-        let (len, from) = self.socket.try_recv_from(&mut packet)?;
+        let (len, from) = match self.socket.try_recv_from(&mut packet) {
+            // Tokio only knows what had arrived when it last polled the socket. After a pause of
+            // this thread, replies that it does not know of would count as lost.
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                let (len, _, from) = recvfrom(&self.socket, &mut packet, RecvFlags::empty())?;
+                let Some(from) = from.and_then(|from| SocketAddr::try_from(from).ok()) else {
+                    return Ok(None);
+                };
+                (len, from)
+            }
+            received => received?,
+        };
+
         Ok(self
             .echo
             .parse(&packet[..len], self.is_ipv6)
@@ -271,10 +297,13 @@ mod tests {
             &format!("paris/{}", ["node"; 50].join(".")),
         ] {
             assert_eq!(checksum(&NOTICE.request(0, text.as_bytes(), false)), 0);
-            let request = NOTICE.request(0, text.as_bytes(), true);
+            let request = NOTICE.request(3, text.as_bytes(), true);
             assert_eq!(
                 echo.parse(&request, true),
-                Some(Message::Notice(Notice::parse(text).unwrap()))
+                Some(Message::Notice {
+                    notice: Notice::parse(text).unwrap(),
+                    hops: 3
+                })
             );
             assert_eq!(echo.parse(&reply(request, 0, true), true), None);
         }

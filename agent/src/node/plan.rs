@@ -1,10 +1,11 @@
 //! The desired state that the reconciler computes for the other parts of the agent.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
+use imbl::OrdMap;
 use landbridge_agent_mesh::{
     ClaimKind, EncryptionPlan, HealthCheck, LinkCut, NodeRef, Prefilter, ReturnProbe, SlowStarts,
     WantedCertificates,
@@ -22,6 +23,8 @@ use crate::host::pod_namespaces::NamespacePaths;
 #[derive(Clone, Default)]
 pub(crate) struct NodePlan {
     pub(crate) probe_targets: watch::Sender<Targets>,
+    /// The nodes to probe in a large mesh even without traffic, because decisions depend on them.
+    pub(crate) needed_nodes: watch::Sender<BTreeSet<NodeRef>>,
     pub(crate) health_checks: watch::Sender<HealthChecks>,
     pub(crate) announced_addresses: watch::Sender<WantedAddresses>,
     /// The backends that have recently become healthy and still get reduced traffic (slow start).
@@ -45,8 +48,9 @@ pub(crate) type WantedAddresses = Option<BTreeMap<IpAddr, ClaimKind>>;
 /// The response to serve to external load balancers on each service's `healthCheckNodePort`.
 pub(crate) type HealthChecks = BTreeMap<NonZeroU16, HealthCheck>;
 
-/// The remote nodes to which this node sends health probes, with their addresses.
-pub(crate) type Targets = BTreeMap<NodeRef, TargetAddresses>;
+/// The remote nodes to which this node can send health probes, with their addresses. Comparing two
+/// versions of the map takes time in proportion to their difference.
+pub(crate) type Targets = OrdMap<NodeRef, TargetAddresses>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TargetAddresses {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use futures_util::FutureExt as _;
-use landbridge_agent_mesh::{BackendResults, EjectionKey, Outliers};
+use landbridge_agent_mesh::{BackendResults, EjectionKey, Interest, Outliers};
 use landbridge_bpf_loader::{BackendHealth, MapError};
 use landbridge_bpf_maps::{BACKEND_KEYS_LEN, BackendKey, ConnectResult, ConnectStats};
 use landbridge_checks::{self as checks, Problem};
@@ -29,7 +29,7 @@ use tracing::{info, warn};
 
 use self::inquirer::Inquirer;
 use crate::datapath::view::{NodeView, QueryError, ServiceHealth};
-use crate::health::InquiryChannel;
+use crate::health::ServiceHandles;
 
 /// The minimum interval for counting open connections and reloading service settings. If a service
 /// has a connection limit, connections are counted in every outlier detection round instead.
@@ -56,6 +56,8 @@ pub(crate) struct OutlierDetector {
     view: NodeView,
     outliers: Outliers,
     inquirer: Inquirer,
+    /// Tells the prober which nodes have backends of the called services.
+    interest: watch::Sender<Interest>,
     /// When open connections are counted next, or `None` before the first count.
     next_count: Option<Instant>,
     /// When the BPF map of connection results was last full.
@@ -79,11 +81,12 @@ impl OutlierDetector {
         view: NodeView,
         health: watch::Sender<Arc<ServiceHealth>>,
         socket_checks: watch::Sender<()>,
-        inquiries: InquiryChannel,
+        probes: ServiceHandles,
     ) -> Self {
         Self {
             maps,
-            inquirer: Inquirer::new(inquiries, view.clone()),
+            inquirer: Inquirer::new(probes.inquiries, view.clone()),
+            interest: probes.interest,
             view,
             outliers: Outliers::default(),
             next_count: None,
@@ -191,6 +194,11 @@ impl OutlierDetector {
         }
         if is_count_due || has_limits {
             self.count_open_connections(now, is_count_due);
+        }
+
+        let has_new_nodes = self.outliers.used_node_count() > self.interest.borrow().used.len();
+        if is_count_due || has_new_nodes {
+            self.interest.send_replace(self.outliers.interest());
         }
         self.apply_decisions(now).await?;
 
@@ -355,7 +363,7 @@ impl OutlierDetector {
 
     fn count_open_connections(&mut self, now: Instant, is_due: bool) {
         let begin = Instant::now();
-        if !self.outliers.services().is_empty() {
+        if !self.outliers.services().is_empty() || self.outliers.used_node_count() > 0 {
             let open = block_in_place(|| {
                 self.maps
                     .open_connections(|client, tag| self.outliers.pod_tag(client) == Some(tag))

@@ -61,7 +61,8 @@ mod tests {
                 is_cilium,
             },
         )]
-        .into()
+        .into_iter()
+        .collect()
     }
 
     #[tokio::test]

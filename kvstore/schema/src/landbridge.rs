@@ -98,8 +98,8 @@ pub use health::{
     AppliedDrains, AuditReport, ConnectErrors, CredentialsReport, DatapathReport,
     DrainedConnections, DropCount, EdgeReport, Ejection, EjectionCause, EncryptedPaths,
     EncryptionReport, FailoverReport, MapUsage, NetworkReport, NodeReport, PathCounts, PathFault,
-    PathReport, ProxyState, RecentCrashes, ServiceReport, UplinkReport, Validity, WireGuardKind,
-    agent_certificate_key,
+    PathReport, ProbeSampling, ProxyState, RecentCrashes, ServiceReport, UplinkReport, Validity,
+    WireGuardKind, agent_certificate_key,
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{

@@ -41,6 +41,16 @@ pub(crate) struct Gateways<'a> {
     pub(crate) endpoints: &'a BTreeMap<IpAddr, LocalEndpoint>,
 }
 
+/// Who announces the load balancer addresses of the cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Announcements {
+    /// The addresses that this node announces, or would take over if their owner stopped answering.
+    pub claims: BTreeMap<IpAddr, ClaimKind>,
+    /// The nodes that own or stand by for an address. This node has to probe them, because it may
+    /// be next in line.
+    pub nodes: BTreeSet<NodeRef>,
+}
+
 /// How well a node is suited to announce an address. The lowest rank wins, and the fields are
 /// compared in the order in which they are declared.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,18 +66,17 @@ struct Rank {
 }
 
 impl Services<'_> {
-    /// Returns the load balancer addresses that this node announces, or would take over if their
-    /// owner stopped answering.
-    pub(crate) fn announced_here(
+    /// Chooses the node that announces each load balancer address.
+    pub(crate) fn announcements(
         &self,
         services: &BTreeMap<NamespacedName, LocalService>,
         gateways: &Gateways<'_>,
-    ) -> BTreeMap<IpAddr, ClaimKind> {
+    ) -> Announcements {
         let is_this_node = |node: &NodeRef| self.local.is_this_node(node);
         let has_agent =
             |node: &NodeRef| is_this_node(node) || gateways.nodes_with_agent.contains(&node.node);
 
-        let mut claims = BTreeMap::new();
+        let mut announcements = Announcements::default();
         for (name, service) in services {
             if service.external.announced.is_empty() {
                 continue;
@@ -85,14 +94,22 @@ impl Services<'_> {
 
             let candidates = self.candidates_for_addresses(name, service);
             for &address in &service.external.announced {
-                let is_owner = best_node(&candidates, address, |_| true).is_some_and(is_this_node);
+                let owner = best_node(&candidates, address, |_| true);
+                let standby = if is_gateway {
+                    best_node(&candidates, address, has_agent)
+                } else {
+                    None
+                };
+                announcements
+                    .nodes
+                    .extend(owner.into_iter().chain(standby).cloned());
+
+                let is_owner = owner.is_some_and(is_this_node);
                 let kind = if is_owner && is_gateway {
                     ClaimKind::Gateway
                 } else if is_owner {
                     ClaimKind::Service
-                } else if is_gateway
-                    && best_node(&candidates, address, has_agent).is_some_and(is_this_node)
-                {
+                } else if standby.is_some_and(is_this_node) {
                     // All nodes that are preferred for announcing the Gateway's address lack a
                     // running agent. This node therefore stands by to take over if the announcing
                     // node stops answering ARP or NDP.
@@ -100,10 +117,10 @@ impl Services<'_> {
                 } else {
                     continue;
                 };
-                claims.insert(address, kind);
+                announcements.claims.insert(address, kind);
             }
         }
-        claims
+        announcements
     }
 
     /// Returns the nodes that may announce the load balancer addresses of a service, and how well

@@ -56,6 +56,14 @@ impl fmt::Display for Notice {
     }
 }
 
+/// One receiver of a notice.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Delivery {
+    pub receiver: NodeRef,
+    /// How many more times the notice may be passed on within the receiver's cluster.
+    pub hops: u8,
+}
+
 /// The node failure and recovery messages that are waiting to be sent. Each message is queued at
 /// most once, so the number of probed nodes bounds the length of the queue.
 #[derive(Clone, Debug, Default)]
@@ -67,7 +75,7 @@ pub(super) struct NoticeQueue {
 #[derive(Clone, Debug)]
 struct Broadcast {
     notice: Notice,
-    receivers: Vec<NodeRef>,
+    receivers: Vec<Delivery>,
     /// The index of the next node in `receivers` to notify. It is reset to 0 for each
     /// retransmission.
     sent: usize,
@@ -75,8 +83,9 @@ struct Broadcast {
 }
 
 impl NoticeQueue {
-    pub(super) fn push(&mut self, now: Instant, notice: Notice, receivers: Vec<NodeRef>) {
-        self.broadcasts.retain(|queued| queued.notice != notice);
+    pub(super) fn push(&mut self, now: Instant, notice: Notice, receivers: Vec<Delivery>) {
+        self.broadcasts
+            .retain(|queued| queued.notice != notice || queued.receivers != receivers);
         // Queue the new message ahead of the retransmissions of older messages.
         let place = self
             .broadcasts
@@ -99,7 +108,7 @@ impl NoticeQueue {
 
     /// Returns the next batch of at most [`BATCH_LEN`] messages with their receivers, or an empty
     /// list if the pause after the previous batch is not over yet.
-    pub(super) fn due(&mut self, now: Instant) -> Vec<(NodeRef, Notice)> {
+    pub(super) fn due(&mut self, now: Instant) -> Vec<(Delivery, Notice)> {
         let mut batch = Vec::new();
         if self.next_batch.is_none_or(|due| now < due) {
             return batch;

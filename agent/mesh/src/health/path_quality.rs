@@ -26,6 +26,9 @@ const MIN_BAD_PATHS: usize = 2;
 pub struct PathQuality {
     /// Nodes with a lossy or slow path.
     pub degraded: BTreeMap<NodeRef, PathFault>,
+    /// The clusters in which most watched paths are lossy or slow. The fault also applies to the
+    /// nodes of these clusters that are not probed at all.
+    pub degraded_clusters: BTreeMap<ClusterName, DegradedCluster>,
     /// The clusters that new connections may use, because health probes have verified the network
     /// paths to them. `None` treats all clusters as verified.
     pub proven: Option<BTreeSet<ClusterName>>,
@@ -34,6 +37,14 @@ pub struct PathQuality {
     pub timeout_shifts: BTreeMap<ClusterName, u8>,
     /// Whether this node itself is the cause of its lossy or slow paths to other nodes.
     pub is_own_fault: bool,
+}
+
+/// A cluster in which most watched paths are lossy or slow.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DegradedCluster {
+    fault: PathFault,
+    /// The nodes that are judged by their own probes: those that are watched or unreachable.
+    exceptions: BTreeSet<NodeRef>,
 }
 
 impl PathQuality {
@@ -69,7 +80,7 @@ impl PathQuality {
                 next.proven.get_or_insert_default().insert(cluster.clone());
             }
 
-            let faults = next.add_degraded_nodes(&paths);
+            let faults = next.add_degraded_nodes(cluster, &paths);
             total_faults.bad += faults.bad;
             total_faults.paths += faults.paths;
             if cluster == local_cluster {
@@ -93,13 +104,18 @@ impl PathQuality {
             && local_faults.is_nearly_all();
         if next.is_own_fault {
             next.degraded.clear();
+            next.degraded_clusters.clear();
         }
         next
     }
 
     /// Marks the reachable nodes of one cluster whose paths are lossy or slow as degraded. Returns
     /// how many of the continuously probed paths are bad.
-    fn add_degraded_nodes(&mut self, paths: &[(&NodeRef, &NodePath)]) -> Faults {
+    fn add_degraded_nodes(
+        &mut self,
+        cluster: &ClusterName,
+        paths: &[(&NodeRef, &NodePath)],
+    ) -> Faults {
         let continuous_probe_faults = || {
             reachable(paths)
                 .filter(|path| path.is_watched)
@@ -131,7 +147,25 @@ impl PathQuality {
                 self.degraded.insert((*node).clone(), fault);
             }
         }
+
+        if let Some(fault) = cluster_fault {
+            let exceptions = paths
+                .iter()
+                .filter(|(_, path)| path.is_watched || !path.reachable)
+                .map(|(node, _)| (*node).clone())
+                .collect();
+            self.degraded_clusters
+                .insert(cluster.clone(), DegradedCluster { fault, exceptions });
+        }
         faults
+    }
+
+    /// Returns whether the path to a node is lossy or slow.
+    pub fn degradation(&self, node: &NodeRef) -> Option<PathFault> {
+        self.degraded.get(node).copied().or_else(|| {
+            let cluster = self.degraded_clusters.get(&node.cluster)?;
+            (!cluster.exceptions.contains(node)).then_some(cluster.fault)
+        })
     }
 
     pub fn is_proven(&self, cluster: &ClusterName) -> bool {
@@ -143,7 +177,7 @@ impl PathQuality {
     /// Returns the reason why new connections avoid a reachable node, or `None` if they do not.
     pub fn fault(&self, node: &NodeRef) -> Option<PathFault> {
         if self.is_proven(&node.cluster) {
-            self.degraded.get(node).copied()
+            self.degradation(node)
         } else {
             Some(PathFault::Unproven)
         }
@@ -273,6 +307,11 @@ mod tests {
         assert_eq!(
             [GOOD, LOSSY].map(|b2| with(b2).fault(&node("b3"))),
             [None, Some(PathFault::Lossy)]
+        );
+        assert_eq!(
+            [GOOD, LOSSY].map(|b2| with(b2).fault(&node("b4"))),
+            [None, Some(PathFault::Lossy)],
+            "a node that is not probed"
         );
     }
 

@@ -1,11 +1,22 @@
-//! Decides which other nodes this node *watches*, which means that it probes them at every
-//! interval. All nodes of a cluster apply the same rules, so they do not need to coordinate.
+//! Decides which other nodes this node probes regardless of its traffic, and which of them it
+//! *watches*, which means that it probes them at every interval. All nodes of a cluster apply the
+//! same rules, so they do not need to coordinate.
 //!
 //! - In its own cluster, a node watches the nodes that follow it in name order, so every node has
 //!   several watchers.
 //! - The local nodes divide the remote clusters among themselves. The remote clusters are repeated
 //!   in a round-robin list, and each local node takes a consecutive run of list entries (*slots*).
+//! - In a small mesh, a node also sweeps all nodes that it does not watch. In a large mesh, it
+//!   sweeps one *contact* in each cluster. The contact shows whether the path to the cluster works,
+//!   and receives this node's notices for that cluster.
 
+use std::collections::BTreeMap;
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
+
+use landbridge_kvstore_schema::{ClusterName, ProbeSampling};
+
+use super::Reachability;
+use super::directory::{Directory, Entry};
 use crate::NodeRef;
 
 /// If there are at most this many other nodes, all of them are probed at every interval, which
@@ -20,6 +31,9 @@ const SLOTS: usize = 12;
 /// The number of local nodes that notify the others when a given node of another cluster fails or
 /// recovers.
 const REPORTERS: usize = 3;
+/// The number of nodes that are probed to tell a failed cluster from a few failed nodes. If half of
+/// a cluster's nodes fail, the chance that all of these are among them is 0.4 %.
+pub(super) const SAMPLE_LEN: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
@@ -33,80 +47,175 @@ pub(super) enum Role {
     Reported,
 }
 
-/// Returns each target's role, which determines how often this node probes it and whether this node
-/// reports its failure. `targets` is sorted by name, and pairs each node with whether it is
-/// reachable.
-pub(super) fn assign(this_node: &NodeRef, targets: &[(&NodeRef, bool)]) -> Vec<Role> {
-    let default_role = if targets.len() <= WATCH_ALL {
-        Role::Watched
-    } else {
-        Role::Swept
-    };
-    let mut roles = vec![default_role; targets.len()];
+/// The nodes to probe, each with its role.
+pub(super) type Roles = BTreeMap<NodeRef, Role>;
 
-    // Group the nodes to probe by cluster. Each node is represented by its index in `targets`.
-    let is_reachable = |index: &&usize| targets[**index].1;
-    let indexes: Vec<usize> = (0..targets.len()).collect();
-    let clusters =
-        indexes.chunk_by(|left, right| targets[*left].0.cluster == targets[*right].0.cluster);
-    let (local_nodes, peer_clusters): (Vec<_>, Vec<_>) =
-        clusters.partition(|nodes| targets[nodes[0]].0.cluster == this_node.cluster);
-    let local_nodes = local_nodes.first().copied().unwrap_or_default();
+/// The contact in each remote cluster. The map is empty in a small mesh.
+pub(super) type Contacts = BTreeMap<ClusterName, NodeRef>;
 
-    // In the local cluster, continuously probe the nodes that follow this node in name order.
-    let (earlier_nodes, later_nodes) =
-        local_nodes.split_at(local_nodes.partition_point(|index| targets[*index].0 < this_node));
-    let ring = later_nodes.iter().chain(earlier_nodes);
-    // Probe the next `SUCCESSORS` nodes in name order. For each that is unreachable, also probe a
-    // reachable node further down the list.
-    let successors = ring.clone().take(SUCCESSORS);
-    let reachable_successors = ring.filter(is_reachable).take(SUCCESSORS);
-    for index in successors.chain(reachable_successors) {
-        roles[*index] = Role::Reported;
-    }
-
-    if peer_clusters.is_empty() {
-        return roles;
-    }
-
-    // The reachable local nodes share the probing of other clusters. The probing assignments, one
-    // remote node each, are numbered, and every local node takes an equally long range of these
-    // numbers (slots).
-    let rank = earlier_nodes.iter().filter(is_reachable).count();
-    let local_node_count = 1 + local_nodes.iter().filter(is_reachable).count();
-    let slots_per_node = SLOTS.max(peer_clusters.len().div_ceil(local_node_count));
-    for slot in rank * slots_per_node..(rank + 1) * slots_per_node {
-        let (index, role) = remote_assignment(slot, &peer_clusters, targets);
-        // If a remote node is picked twice, this node reports its failures if either pick says so.
-        roles[index] = roles[index].max(role);
-    }
-    roles
+/// What this node knows about the mesh when it assigns roles.
+#[derive(Clone, Copy)]
+pub(super) struct View<'a> {
+    pub(super) this_node: &'a NodeRef,
+    pub(super) directory: &'a Directory,
+    pub(super) reachability: &'a Reachability,
+    pub(super) sampling: ProbeSampling,
 }
 
-/// Picks the remote node for the probing assignment numbered `slot`, and returns its index in
-/// `targets` and its role. Consecutive numbers cycle through the remote clusters, and each cycle
-/// moves on to the next node of every cluster.
-fn remote_assignment(
-    slot: usize,
-    peer_clusters: &[&[usize]],
-    targets: &[(&NodeRef, bool)],
-) -> (usize, Role) {
-    let nodes = peer_clusters[slot % peer_clusters.len()];
-    let cycle = slot / peer_clusters.len();
-    let (earlier_nodes, later_nodes) = nodes.split_at(cycle % nodes.len());
+impl<'a> View<'a> {
+    /// Returns the nodes to probe regardless of traffic, and replaces the `contacts` that are gone
+    /// or unreachable.
+    pub(super) fn assign(self, contacts: &mut Contacts) -> Roles {
+        let mut roles = self.successors();
+        self.add_remote_slots(&mut roles);
 
-    // Prefer to probe a reachable node. Probes of a node that is already down would not show when
-    // the rest of its cluster fails.
-    let is_reachable = |index: &&usize| targets[**index].1;
-    let index = *later_nodes
-        .iter()
-        .chain(earlier_nodes)
-        .find(is_reachable)
-        .unwrap_or(&later_nodes[0]);
-    let role = if cycle < nodes.len() * REPORTERS {
-        Role::Reported
-    } else {
-        Role::Watched
-    };
-    (index, role)
+        *contacts = self.choose_contacts(contacts, &roles);
+        for contact in contacts.values() {
+            roles.entry(contact.clone()).or_insert(Role::Swept);
+        }
+
+        let default_role = if self.directory.len() <= WATCH_ALL {
+            Role::Watched
+        } else {
+            Role::Swept
+        };
+        for (cluster, nodes) in self.directory.clusters() {
+            if !self.is_sampled(cluster) {
+                for entry in nodes {
+                    roles.entry(entry.node.clone()).or_insert(default_role);
+                }
+            }
+        }
+        roles
+    }
+
+    /// Whether this node probes only some of a cluster's nodes.
+    pub(super) fn is_sampled(self, cluster: &ClusterName) -> bool {
+        self.sampling.applies_to(cluster, &self.this_node.cluster)
+    }
+
+    /// Returns up to [`SAMPLE_LEN`] nodes that are evenly spread over a cluster. Neighbours in name
+    /// order often share a zone, and would fail together.
+    pub(super) fn sample(self, cluster: &ClusterName) -> impl Iterator<Item = &'a NodeRef> {
+        let nodes = self.directory.nodes_of(cluster);
+        let len = nodes.len().min(SAMPLE_LEN);
+        let offset = self.offset();
+
+        (0..len).map(move |number| {
+            let index = offset + number * nodes.len() / len;
+            &nodes[index % nodes.len()].node
+        })
+    }
+
+    /// Returns the nodes that follow this node in its own cluster. For each that is unreachable, a
+    /// reachable node further down the list is added.
+    fn successors(self) -> Roles {
+        let ring = self.directory.ring_after(self.this_node);
+        let successors = ring.clone().take(SUCCESSORS);
+        let reachable_successors = ring
+            .filter(|node| self.reachability.is_reachable(node))
+            .take(SUCCESSORS);
+
+        successors
+            .chain(reachable_successors)
+            .map(|node| (node.clone(), Role::Reported))
+            .collect()
+    }
+
+    /// Adds this node's share of the remote nodes. The reachable local nodes number the probing
+    /// assignments, and each takes an equally long range of these numbers.
+    fn add_remote_slots(self, roles: &mut Roles) {
+        let peers: Vec<&[Entry]> = self.peers().map(|(_, nodes)| nodes).collect();
+        if peers.is_empty() {
+            return;
+        }
+
+        let local_cluster = &self.this_node.cluster;
+        let unreachable = &self.reachability.unreachable;
+        let unreachable_local_nodes = || {
+            let nodes = unreachable.iter();
+            nodes.filter(|node| node.cluster == *local_cluster)
+        };
+        let unreachable_earlier_count = unreachable_local_nodes()
+            .filter(|node| *node < self.this_node)
+            .count();
+        let rank = self.directory.position(self.this_node) - unreachable_earlier_count;
+        let local_node_count =
+            1 + self.directory.nodes_of(local_cluster).len() - unreachable_local_nodes().count();
+
+        let slots_per_node = SLOTS.max(peers.len().div_ceil(local_node_count));
+        for slot in rank * slots_per_node..(rank + 1) * slots_per_node {
+            // Consecutive slots cycle through the remote clusters, and each cycle moves on to the
+            // next node of every cluster.
+            let nodes = peers[slot % peers.len()];
+            let cycle = slot / peers.len();
+            let role = if cycle < nodes.len() * REPORTERS {
+                Role::Reported
+            } else {
+                Role::Watched
+            };
+
+            // If a remote node is picked twice, this node reports its failures if either pick says so.
+            let node = self.first_reachable(nodes, cycle, |_| true);
+            let known_role = roles.entry(node.clone()).or_insert(role);
+            *known_role = role.max(*known_role);
+        }
+    }
+
+    /// Returns a contact for each sampled remote cluster. A contact is kept for as long as
+    /// possible, because a new one needs a new WireGuard session. It is not a watched node, so that
+    /// it gives a second opinion when a watched node fails.
+    fn choose_contacts(self, previous: &Contacts, watched: &Roles) -> Contacts {
+        if !self.sampling.peers {
+            return Contacts::new();
+        }
+
+        let is_unwatched = |node: &NodeRef| !watched.contains_key(node);
+        let is_still_suitable = |node: &&NodeRef| {
+            self.directory.get(node).is_some()
+                && self.reachability.is_reachable(node)
+                && is_unwatched(node)
+        };
+
+        let offset = self.offset();
+        let contacts = self.peers().map(|(cluster, nodes)| {
+            let contact = previous
+                .get(cluster)
+                .filter(is_still_suitable)
+                .unwrap_or_else(|| self.first_reachable(nodes, offset, is_unwatched));
+            (cluster.clone(), contact.clone())
+        });
+        contacts.collect()
+    }
+
+    /// Returns the first reachable and eligible node from the position `start` on, or the node at
+    /// that position if there is none. Probes of a node that is already down would not show when
+    /// the rest of its cluster fails.
+    fn first_reachable(
+        self,
+        nodes: &'a [Entry],
+        start: usize,
+        is_eligible: impl Fn(&NodeRef) -> bool,
+    ) -> &'a NodeRef {
+        let (earlier, later) = nodes.split_at(start % nodes.len());
+        let first = &later[0].node;
+        if self.reachability.down_clusters.contains(&first.cluster) {
+            return first;
+        }
+
+        let mut ring = later.iter().chain(earlier).map(|entry| &entry.node);
+        ring.find(|node| self.reachability.is_reachable(node) && is_eligible(node))
+            .unwrap_or(first)
+    }
+
+    fn peers(self) -> impl Iterator<Item = (&'a ClusterName, &'a [Entry])> {
+        let clusters = self.directory.clusters();
+        clusters.filter(|(cluster, _)| **cluster != self.this_node.cluster)
+    }
+
+    /// Returns a number that differs between nodes, so that they pick different nodes of a cluster.
+    fn offset(self) -> usize {
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.this_node);
+        usize::try_from(hash >> 40).unwrap_or_default()
+    }
 }

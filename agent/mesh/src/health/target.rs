@@ -23,6 +23,9 @@ pub(super) struct Target {
     /// The role that takes effect at the target's next reply. A switch to less probing or failure
     /// reporting is deferred until then if the target may be failing.
     next_role: Role,
+    /// Whether this node has a lasting reason to probe the target. If not, the target is forgotten
+    /// some time after it has replied.
+    is_wanted: bool,
     state: State,
     /// When the next health probe is due, or `None` while the target waits for its turn among the
     /// nodes that are probed in rotation.
@@ -125,6 +128,7 @@ impl Target {
             address,
             role: Role::Swept,
             next_role: Role::Swept,
+            is_wanted: false,
             state: State::New,
             next_probe: Some(first_probe),
             last_probe: None,
@@ -160,6 +164,27 @@ impl Target {
 
     pub(super) const fn is_reachable(&self) -> bool {
         matches!(self.state, State::New | State::Reachable)
+    }
+
+    /// Whether the target is reachable because it has replied, and not just because it is new.
+    pub(super) fn is_replying(&self) -> bool {
+        self.state == State::Reachable
+    }
+
+    /// Whether the round-robin sweep probes the target.
+    pub(super) fn is_swept(&self) -> bool {
+        self.role == Role::Swept && (self.is_wanted || !self.is_reachable())
+    }
+
+    pub(super) const fn is_wanted(&self) -> bool {
+        self.is_wanted
+    }
+
+    /// Whether the target is healthy and unwanted, and has not been probed for `idle_time`.
+    pub(super) fn can_be_forgotten(&self, now: Instant, idle_time: Duration) -> bool {
+        let is_idle =
+            self.next_probe.is_none() && self.last_probe.is_none_or(|last| now >= last + idle_time);
+        !self.is_wanted && self.is_replying() && is_idle
     }
 
     pub(super) const fn is_lost(&self) -> bool {
@@ -205,9 +230,12 @@ impl Target {
     }
 
     /// Changes how often this node probes the target, and whether it reports the target's failure
-    /// to other nodes. A reachable target with unanswered probes may be failing, so any reduction
-    /// is deferred until its next reply.
-    pub(super) fn set_role(&mut self, role: Role, now: Instant, options: &HealthOptions) {
+    /// to other nodes. `None` means that the target is no longer wanted. A reachable target with
+    /// unanswered probes may be failing, so any reduction is deferred until its next reply.
+    pub(super) fn set_role(&mut self, role: Option<Role>, now: Instant, options: &HealthOptions) {
+        self.is_wanted = role.is_some();
+
+        let role = role.unwrap_or(Role::Swept);
         let is_in_doubt = self.state == State::Reachable && self.lost > 0;
         self.next_role = role;
         self.role = if is_in_doubt {
@@ -464,6 +492,14 @@ impl Target {
             .max(sent_at + options.interval);
         self.next_probe = self.needs_probes(now, options).then_some(next_probe);
         change
+    }
+
+    /// Does not hold the unanswered probes against a reachable target, because this node has delayed
+    /// them itself.
+    pub(super) fn excuse_silence(&mut self, now: Instant) {
+        if self.is_reachable() && self.lost > 0 {
+            self.reset_silence(now);
+        }
     }
 
     fn reset_silence(&mut self, now: Instant) {

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::time::Instant;
 
+use landbridge_kvstore_schema::ClusterName;
+
 use super::target::Target;
 use super::{HealthOptions, Reachability};
 use crate::NodeRef;
@@ -25,6 +27,8 @@ struct Indexes {
     reachability_changes: u64,
     /// The number of newly added nodes that have neither answered a probe nor timed out.
     new: usize,
+    /// A counter that grows whenever a node is added or removed.
+    membership_changes: u64,
 }
 
 /// The parts of a node's health probe state by which nodes are looked up or counted. The default
@@ -65,10 +69,12 @@ impl Targets {
             Indexed::of(&target, &self.options),
         );
         self.by_node.insert(node, target);
+        self.indexes.membership_changes += 1;
     }
 
     pub(super) fn remove(&mut self, node: &NodeRef) {
         if let Some(target) = self.by_node.remove(node) {
+            self.indexes.membership_changes += 1;
             self.indexes.replace(
                 node,
                 Indexed::of(&target, &self.options),
@@ -95,7 +101,7 @@ impl Targets {
     pub(super) fn update_each(
         &mut self,
         is_selected: impl Fn(&NodeRef, &Target) -> bool,
-        mut change: impl FnMut(&mut Target),
+        mut change: impl FnMut(&NodeRef, &mut Target),
     ) {
         for (node, target) in self
             .by_node
@@ -103,7 +109,7 @@ impl Targets {
             .filter(|(node, target)| is_selected(node, target))
         {
             let old_entry = Indexed::of(target, &self.options);
-            change(target);
+            change(node, target);
             self.indexes
                 .replace(node, old_entry, Indexed::of(target, &self.options));
         }
@@ -132,9 +138,20 @@ impl Targets {
         self.indexes.reachability_changes
     }
 
-    /// Whether any newly added node has neither answered a probe nor timed out.
-    pub(super) const fn has_new(&self) -> bool {
-        self.indexes.new > 0
+    pub(super) const fn membership_changes(&self) -> u64 {
+        self.indexes.membership_changes
+    }
+
+    pub(super) fn set_down_clusters(&mut self, clusters: BTreeSet<ClusterName>) {
+        if self.indexes.reachability.down_clusters != clusters {
+            self.indexes.reachability.down_clusters = clusters;
+            self.indexes.reachability_changes += 1;
+        }
+    }
+
+    /// Returns the number of newly added nodes that have neither answered a probe nor timed out.
+    pub(super) const fn new_count(&self) -> usize {
+        self.indexes.new
     }
 }
 
@@ -162,7 +179,9 @@ impl Indexes {
                 .extend(new_entry.deadline.map(|deadline| (deadline, node.clone())));
         }
 
-        let Reachability { unreachable, lost } = &mut self.reachability;
+        let Reachability {
+            unreachable, lost, ..
+        } = &mut self.reachability;
         let sets = [
             (
                 unreachable,
@@ -192,7 +211,7 @@ mod tests {
     use std::net::Ipv4Addr;
     use std::time::Duration;
 
-    use landbridge_kvstore_schema::{ClusterName, ObjectName};
+    use landbridge_kvstore_schema::ObjectName;
 
     use super::*;
 
@@ -209,7 +228,7 @@ mod tests {
             node.clone(),
             Target::new(Ipv4Addr::LOCALHOST.into(), start, &options),
         );
-        assert!(targets.has_new() && targets.due(start).contains(&node));
+        assert!(targets.new_count() == 1 && targets.due(start).contains(&node));
 
         while let Some(now) = targets
             .deadline()
@@ -221,7 +240,7 @@ mod tests {
             });
             assert!(targets.due(now).is_empty());
         }
-        assert!(!targets.has_new() && targets.reachability().lost.contains(&node));
+        assert!(targets.new_count() == 0 && targets.reachability().lost.contains(&node));
         assert_eq!(
             targets.reachability_changes(),
             2,

@@ -91,12 +91,14 @@ impl Mesh {
     /// Marks services for recomputation if the reachability of a node has changed. The table in the
     /// module documentation lists the affected services.
     pub(super) fn note_reachability(&mut self, next: &Reachability) {
-        let nodes = self
-            .observed
-            .reachability
-            .unreachable
-            .symmetric_difference(&next.unreachable);
-        self.note_paths(&nodes.map(|node| node.cluster.clone()).collect());
+        let previous = &self.observed.reachability;
+        let nodes = previous.unreachable.symmetric_difference(&next.unreachable);
+        let clusters = previous
+            .down_clusters
+            .symmetric_difference(&next.down_clusters);
+
+        let affected_clusters = nodes.map(|node| &node.cluster).chain(clusters);
+        self.note_paths(&affected_clusters.cloned().collect());
     }
 
     /// Marks the affected services for recomputation if the quality of the path to a node has
@@ -107,7 +109,12 @@ impl Mesh {
         let nodes = nodes.filter(|node| previous.degraded.get(node) != next.degraded.get(node));
 
         let state = |quality: &PathQuality, cluster| {
-            (quality.is_proven(cluster), quality.timeout_shift(cluster))
+            let degraded = quality.degraded_clusters.get(cluster).cloned();
+            (
+                quality.is_proven(cluster),
+                quality.timeout_shift(cluster),
+                degraded,
+            )
         };
         let clusters = self
             .clusters()

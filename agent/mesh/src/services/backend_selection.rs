@@ -45,6 +45,7 @@ use landbridge_kvstore_schema::{
 
 use crate::ServiceSpec;
 use crate::maps::protocol_numbers;
+use crate::names::NodeRef;
 use crate::services::backend_weights::{BackendShare, Destination, Group, with_weights};
 use crate::services::can_translate;
 use crate::services::dsr::DsrBackends;
@@ -88,6 +89,8 @@ pub(crate) struct Candidate<'a> {
     /// Whether a forced drain has removed the backend, so that it is not used even if its service
     /// has no other backends.
     pub(crate) is_removed: bool,
+    /// The node that runs the backend, if it is known.
+    pub(crate) node: Option<NodeRef>,
     pub(crate) location: Location,
     pub(crate) is_draining: bool,
     pub(crate) is_unreachable: bool,

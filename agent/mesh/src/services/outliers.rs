@@ -36,9 +36,12 @@ use self::settlement::Settlement;
 pub use self::statistics::ConnectTotals;
 use self::statistics::Statistics;
 use crate::services::backend_weights::Destination;
+use crate::{Interest, NodeRef};
 
 /// How long an idle service, or an idle client of a service, is remembered.
 const MEMORY: Duration = Duration::from_mins(10);
+/// How long a node counts as used after the last call to one of its backends.
+const NODE_MEMORY: Duration = Duration::from_mins(5);
 /// Maximum number of ejected backends in the report of a service.
 const MAX_REPORTED: usize = 8;
 /// The maximum number of allowances (map entries that limit new connections to a backend) for
@@ -101,6 +104,11 @@ pub struct CalledService {
     /// The backend addresses that belong to pods in the service's namespace. The set is empty if
     /// the service has no connection limit.
     pub own_pods: BTreeSet<Address>,
+    /// The node of each backend address, as far as it is known.
+    pub nodes: BTreeMap<Address, NodeRef>,
+    /// Whether the datapath does not count some of the service's traffic, so that all backends have
+    /// to be treated as used.
+    pub has_uncounted_traffic: bool,
     /// Number of backend pods that are ready and not drained.
     pub in_service: usize,
 }
@@ -169,6 +177,8 @@ pub struct Outliers {
     pods: BTreeMap<Address, u16>,
     /// The number of open TCP connections to each backend when they were last counted.
     open: BTreeMap<Destination, u32>,
+    /// When a backend on each node was last called, or last had an open connection.
+    used_nodes: BTreeMap<NodeRef, Instant>,
     recent_datagrams: RecentDatagrams,
     /// The Gateway through which a client called a backend that did not answer, and when that was
     /// last reported. The backend's node sees only the Gateway's address, so queries to that node
@@ -343,13 +353,45 @@ impl Outliers {
     pub fn set_open(&mut self, now: Instant, open: BTreeMap<Destination, u32>) {
         self.open = open;
         self.services.retain(|_, service| {
-            if service.has_limit() || !service.open_by_cluster(&self.open).is_empty() {
+            let is_always_tracked = service.has_limit() || service.called.has_uncounted_traffic;
+            if is_always_tracked || !service.open_by_cluster(&self.open).is_empty() {
                 service.last_used = Some(now);
             }
             service
                 .last_used
                 .is_some_and(|last_used| now < last_used + MEMORY)
         });
+
+        let busy_addresses: BTreeSet<&Address> =
+            self.open.keys().map(|(address, _)| address).collect();
+        for Service { called, .. } in self.services.values() {
+            for (address, node) in &called.nodes {
+                if called.has_uncounted_traffic || busy_addresses.contains(address) {
+                    self.used_nodes.insert(node.clone(), now);
+                }
+            }
+        }
+        self.used_nodes
+            .retain(|_, last_used| now < *last_used + NODE_MEMORY);
+    }
+
+    /// Returns the nodes with backends of the services that clients of this node call.
+    pub fn interest(&self) -> Interest {
+        let called_services = self
+            .services
+            .values()
+            .filter(|service| service.last_used.is_some());
+        let candidates = called_services.flat_map(|service| service.called.nodes.values());
+
+        Interest {
+            used: self.used_nodes.keys().cloned().collect(),
+            candidates: candidates.cloned().collect(),
+        }
+    }
+
+    /// Returns the number of nodes in [`Interest::used`], which is cheaper to get.
+    pub fn used_node_count(&self) -> usize {
+        self.used_nodes.len()
     }
 
     /// Forgets all failures, so that ejected backends receive traffic again.
@@ -444,6 +486,9 @@ impl Outliers {
             };
             if let Client::Internal(address) = client {
                 service.callers.insert(address, now);
+            }
+            if let Some(node) = service.called.nodes.get(&key.address) {
+                self.used_nodes.insert(node.clone(), now);
             }
             let backend = BackendId::of(key);
             add(key.service, Pair { client, backend }, *counts);

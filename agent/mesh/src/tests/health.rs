@@ -1,9 +1,12 @@
 //! The prober in a simulated network with seeded loss, seeded delay and simulated time.
 
+mod sampled;
 mod shared;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
+
+use landbridge_kvstore_schema::ProbeSampling;
 
 use super::fixture::{ip, node_ref};
 use crate::{HealthOptions, NodeRef, Prober};
@@ -64,7 +67,7 @@ impl Network {
             .iter()
             .map(|(node, address)| (node_ref("b", node), Some(ip(address))));
         self.prober
-            .change_targets(self.now, gone.chain(targets).collect());
+            .change_nodes(self.now, gone.chain(targets).collect());
     }
 
     fn elapsed(&self) -> Duration {
@@ -379,7 +382,7 @@ fn duplicate_and_unexpected_replies_are_ignored() {
     let start = Instant::now();
     let mut prober = Prober::new(HealthOptions::default(), node_ref("a", "a1"));
     let b1 = node_ref("b", "b1");
-    prober.change_targets(start, BTreeMap::from([(b1.clone(), Some(ip("10.2.1.2")))]));
+    prober.change_nodes(start, BTreeMap::from([(b1.clone(), Some(ip("10.2.1.2")))]));
     let probes = prober.due(start);
     assert_eq!(probes.len(), 1);
     prober.on_reply(start + millis(10), &b1, probes[0].sequence);
@@ -429,8 +432,8 @@ fn probes_are_spread_over_the_interval() {
 }
 
 #[test]
-fn a_thousand_nodes_get_fewer_than_a_hundred_probes_a_second_and_each_gets_some() {
-    let mut times = probe_times(1_000, millis(36_000));
+fn the_largest_unsampled_mesh_gets_fewer_than_a_hundred_probes_a_second_and_each_node_gets_some() {
+    let mut times = probe_times(ProbeSampling::THRESHOLD, millis(12_000));
     // At the start, all are probed.
     times.retain(|(at, _)| *at >= millis(2_000));
     assert!(
@@ -438,14 +441,9 @@ fn a_thousand_nodes_get_fewer_than_a_hundred_probes_a_second_and_each_gets_some(
             .windows(100)
             .all(|hundred| hundred[99].0 > hundred[0].0 + millis(1_000))
     );
-    assert_eq!(
-        times
-            .iter()
-            .map(|(_, node)| node)
-            .collect::<BTreeSet<_>>()
-            .len(),
-        1_000
-    );
+
+    let probed_nodes: BTreeSet<_> = times.iter().map(|(_, node)| node).collect();
+    assert_eq!(probed_nodes.len(), ProbeSampling::THRESHOLD);
 }
 
 #[test]

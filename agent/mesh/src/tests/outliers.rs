@@ -91,6 +91,8 @@ fn service(health: PassiveHealth) -> CalledService {
         avoided: [].into(),
         dsr: [].into(),
         own_pods: [].into(),
+        nodes: [].into(),
+        has_uncounted_traffic: false,
         in_service: 4,
     }
 }

@@ -41,6 +41,9 @@ pub struct NodeReport {
     /// omitted to keep the report small.
     #[serde(skip_serializing_if = "is_default")]
     pub omitted_paths: BTreeMap<ClusterName, PathCounts>,
+    /// The clusters of which `paths` has only a sample, because the node does not probe all nodes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub sampling: ProbeSampling,
     /// The problems that the agent's components have detected. Only a few are listed.
     #[serde(
         flatten,
@@ -233,6 +236,8 @@ impl WireGuardKind {
 #[serde(rename_all = "camelCase", default)]
 pub struct EncryptedPaths {
     pub mode: EncryptionMode,
+    /// The number of nodes with which the node has or needs a session. In a small mesh, these are
+    /// all nodes of the cluster.
     pub nodes: u32,
     /// The number of nodes with a valid WireGuard session.
     pub sessions: u32,
@@ -446,6 +451,38 @@ impl Validity {
     pub fn is_overdue(self, now: i64) -> bool {
         const MIN_REMAINING_PERCENT: i64 = 32;
         (self.until - now) * 100 < (self.until - self.from) * MIN_REMAINING_PERCENT
+    }
+}
+
+/// The clusters in which a node probes only some nodes: a few that stand for the cluster, and those
+/// whose backends it uses. See `docs/decisions/0016-probes-and-sessions-by-use.md`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ProbeSampling {
+    pub own_cluster: bool,
+    pub peers: bool,
+}
+
+impl ProbeSampling {
+    /// The number of other nodes up to which a node probes all of them.
+    pub const THRESHOLD: usize = 256;
+
+    /// Decides on sampling from the numbers of other nodes in the node's own cluster and in the
+    /// whole mesh.
+    pub const fn new(cluster_size: usize, mesh_size: usize, threshold: usize) -> Self {
+        Self {
+            own_cluster: cluster_size > threshold,
+            peers: mesh_size > threshold,
+        }
+    }
+
+    /// Whether a node of `own_cluster` probes only some of the nodes of `cluster`.
+    pub fn applies_to(self, cluster: &ClusterName, own_cluster: &ClusterName) -> bool {
+        if cluster == own_cluster {
+            self.own_cluster
+        } else {
+            self.peers
+        }
     }
 }
 

@@ -5,38 +5,44 @@ use std::time::{Duration, Instant};
 
 use super::super::fixture::{ip, node_ref};
 use super::{Random, millis};
-use crate::{HealthOptions, NodeRef, Notice, Prober};
+use crate::{Delivery, HealthOptions, NodeRef, Notice, Prober};
 
 /// The agent calls its prober at most this often. A packet arrives in the next tick.
-const TICK: Duration = Duration::from_millis(10);
-const DETECTION: Duration = Duration::from_secs(2);
+pub(super) const TICK: Duration = Duration::from_millis(10);
+pub(super) const DETECTION: Duration = Duration::from_secs(2);
 /// With the hold-down.
-const RECOVERY: Duration = Duration::from_millis(3_500);
+pub(super) const RECOVERY: Duration = Duration::from_millis(3_500);
 
 enum Packet {
     Reply(u16),
-    Notice(Notice),
+    Notice { notice: Notice, hops: u8 },
 }
 
-struct Mesh {
-    now: Instant,
+pub(super) struct Mesh {
+    pub(super) now: Instant,
     /// Ordered by name.
-    nodes: Vec<NodeRef>,
-    probers: Vec<Prober>,
+    pub(super) nodes: Vec<NodeRef>,
+    pub(super) probers: Vec<Prober>,
     /// With sender and receiver.
     in_transit: Vec<(usize, usize, Packet)>,
     /// Probes of each node.
-    sent: Vec<usize>,
+    pub(super) sent: Vec<usize>,
+    /// The nodes to which each node has sent notices.
+    pub(super) notified: Vec<BTreeSet<usize>>,
     random: Random,
     loss_percent: u64,
 }
 
 /// Whether packets of the first node reach the second one.
-type Links<'a> = &'a dyn Fn(&NodeRef, &NodeRef) -> bool;
+pub(super) type Links<'a> = &'a dyn Fn(&NodeRef, &NodeRef) -> bool;
 
 impl Mesh {
     /// Starts clusters `c0`, `c1`, … with these numbers of nodes, and waits until all know each other.
     fn start(sizes: &[usize], seed: u64) -> Self {
+        Self::start_with(HealthOptions::default(), sizes, seed)
+    }
+
+    pub(super) fn start_with(options: HealthOptions, sizes: &[usize], seed: u64) -> Self {
         let of_cluster = |(cluster, size): (usize, &usize)| {
             (0..*size).map(move |node| node_ref(&format!("c{cluster}"), &format!("n{node}")))
         };
@@ -44,10 +50,10 @@ impl Mesh {
         nodes.sort();
         let (now, mut random) = (Instant::now(), Random(seed));
         let prober = |node: &NodeRef| {
-            let mut prober = Prober::new(HealthOptions::default(), node.clone());
+            let mut prober = Prober::new(options, node.clone());
             let others = nodes.iter().filter(|other| *other != node);
             let targets = others.map(|other| (other.clone(), Some(ip("10.2.1.2"))));
-            prober.change_targets(now + millis(random.below(300)), targets.collect());
+            prober.change_nodes(now + millis(random.below(300)), targets.collect());
             prober
         };
         let probers = nodes.iter().map(prober).collect();
@@ -57,6 +63,7 @@ impl Mesh {
             nodes,
             probers,
             in_transit: Vec::new(),
+            notified: vec![BTreeSet::new(); sent.len()],
             sent,
             random,
             loss_percent: 0,
@@ -65,7 +72,7 @@ impl Mesh {
         mesh
     }
 
-    fn run(&mut self, duration: Duration, links: Links<'_>) {
+    pub(super) fn run(&mut self, duration: Duration, links: Links<'_>) {
         self.sent.fill(0);
         let (end, nodes) = (self.now + duration, &self.nodes);
         while self.now < end {
@@ -78,8 +85,8 @@ impl Mesh {
                     Packet::Reply(sequence) => {
                         self.probers[to].on_reply(self.now, &nodes[from], sequence);
                     }
-                    Packet::Notice(notice) => {
-                        self.probers[to].on_notice(self.now, &nodes[from], &notice);
+                    Packet::Notice { notice, hops } => {
+                        self.probers[to].on_notice(self.now, &nodes[from], &notice, hops);
                     }
                 }
             }
@@ -95,10 +102,12 @@ impl Mesh {
                         ));
                     }
                 }
-                for (to, notice) in prober.due_notices(self.now) {
+                for (Delivery { receiver, hops }, notice) in prober.due_notices(self.now) {
                     let notice = Notice::parse(&notice.to_string()).unwrap();
+                    let to = number(&receiver);
+                    self.notified[from].insert(to);
                     self.in_transit
-                        .push((from, number(&to), Packet::Notice(notice)));
+                        .push((from, to, Packet::Notice { notice, hops }));
                 }
             }
         }
@@ -131,13 +140,13 @@ impl Mesh {
     }
 
     /// Stops the sweeps from helping, as in a mesh of thousands of nodes.
-    fn without_sweeps(mut self) -> Self {
+    pub(super) fn without_sweeps(mut self) -> Self {
         self.probers.iter_mut().for_each(Prober::postpone_sweep);
         self
     }
 }
 
-fn without(is_dead: impl Fn(&NodeRef) -> bool) -> impl Fn(&NodeRef, &NodeRef) -> bool {
+pub(super) fn without(is_dead: impl Fn(&NodeRef) -> bool) -> impl Fn(&NodeRef, &NodeRef) -> bool {
     move |from, to| !is_dead(from) && !is_dead(to)
 }
 
@@ -241,7 +250,7 @@ fn false_notices_change_nothing_and_other_clusters_cannot_make_us_probe_ours() {
         let notice = Notice::Cluster(mesh.nodes[0].cluster.clone());
         let mut count = 0;
         for _ in 0..60 {
-            mesh.probers[0].on_notice(mesh.now, &sender, &notice);
+            mesh.probers[0].on_notice(mesh.now, &sender, &notice, 0);
             mesh.agrees_after(TICK, &|_, _| true);
             count += mesh.sent[0];
         }

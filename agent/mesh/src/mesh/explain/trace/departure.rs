@@ -359,7 +359,7 @@ impl Mesh {
             return Some(Step::failed(StepKind::Route, None, text, advice));
         }
 
-        let fault = self.observed.quality.degraded.get(node)?;
+        let fault = self.observed.quality.degradation(node)?;
         let text = format!(
             "the path to node {node} is {}, so that connections may time out",
             fault.name()

@@ -1,0 +1,245 @@
+//! Meshes that are so large that each node probes only some of the others.
+
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::time::{Duration, Instant};
+
+use super::super::fixture::{cluster, ip, node_ref};
+use super::millis;
+use super::shared::{DETECTION, Mesh, RECOVERY, TICK, without};
+use crate::{Excused, HealthOptions, Interest, NodeRef, Notice, Probe, Prober};
+
+/// Starts a mesh in which clusters of more than 20 nodes are sampled.
+fn start_mesh(sizes: &[usize], seed: u64) -> Mesh {
+    let options = HealthOptions {
+        sampling_threshold: 20,
+        ..HealthOptions::default()
+    };
+    Mesh::start_with(options, sizes, seed)
+}
+
+/// Gives all nodes the same interest, and waits until they have probed the nodes in use. The sweep
+/// is stopped then, so that only notices can reveal a failure.
+fn with_interest(mut mesh: Mesh, interest: &Interest) -> Mesh {
+    for prober in &mut mesh.probers {
+        prober.set_interest(mesh.now, interest.clone());
+    }
+    mesh.run(millis(700), &|_, _| true);
+    mesh.without_sweeps()
+}
+
+fn used(nodes: &[&NodeRef]) -> Interest {
+    Interest {
+        used: nodes.iter().copied().cloned().collect(),
+        candidates: BTreeSet::new(),
+    }
+}
+
+/// Returns the nodes that consider `node` reachable, other than those for which `is_cut_off` holds.
+fn believers(mesh: &Mesh, node: &NodeRef, is_cut_off: impl Fn(&NodeRef) -> bool) -> Vec<String> {
+    let views = mesh.nodes.iter().zip(&mesh.probers);
+    views
+        .filter(|(viewer, prober)| !is_cut_off(viewer) && prober.reachability().is_reachable(node))
+        .map(|(viewer, _)| viewer.to_string())
+        .collect()
+}
+
+#[test]
+fn all_users_of_a_node_notice_its_failure_and_its_return_and_nobody_notifies_everyone() {
+    let dead = node_ref("c1", "n17");
+    let is_dead = |node: &NodeRef| *node == dead;
+    let mut mesh = with_interest(start_mesh(&[100, 60, 3], 1), &used(&[&dead]));
+
+    mesh.run(DETECTION, &without(is_dead));
+    assert_eq!(believers(&mesh, &dead, is_dead), [""; 0]);
+
+    let others = mesh.nodes.iter().zip(&mesh.notified);
+    for (node, receivers) in others.filter(|(node, _)| !is_dead(node)) {
+        assert!(receivers.len() < 10, "{node} has notified {receivers:?}");
+    }
+
+    mesh.run(millis(5_000), &without(is_dead));
+    mesh.run(RECOVERY, &|_, _| true);
+    assert_eq!(believers(&mesh, &dead, is_dead).len(), mesh.nodes.len() - 1);
+}
+
+#[test]
+fn a_node_that_few_use_is_probed_by_few_when_it_fails() {
+    let dead = node_ref("c1", "n17");
+    let is_dead = |node: &NodeRef| *node == dead;
+    let mut mesh = with_interest(start_mesh(&[25, 25, 25, 25], 2), &Interest::default());
+
+    // The next connection of one node may need the dead node.
+    let user = mesh
+        .probers
+        .iter()
+        .position(|prober| !prober.paths().contains_key(&dead));
+    let user = user.unwrap();
+    let interest = Interest {
+        used: BTreeSet::new(),
+        candidates: [dead.clone()].into(),
+    };
+    mesh.probers[user].set_interest(mesh.now, interest);
+
+    mesh.run(millis(3_000), &without(is_dead));
+    assert!(!mesh.probers[user].reachability().is_reachable(&dead));
+    assert!(believers(&mesh, &dead, is_dead).len() > 50);
+}
+
+#[test]
+fn a_cut_off_cluster_counts_as_unreachable_including_the_nodes_that_nobody_probes() {
+    let in_use = node_ref("c1", "n3");
+    let is_dead = |node: &NodeRef| node.cluster == cluster("c1");
+    let mut mesh = with_interest(start_mesh(&[25, 60], 3), &used(&[&in_use]));
+
+    mesh.run(DETECTION, &without(is_dead));
+    assert_eq!(believers(&mesh, &in_use, is_dead), [""; 0]);
+
+    mesh.run(millis(5_000), &without(is_dead));
+    for node in mesh.nodes.iter().filter(|node| is_dead(node)) {
+        assert_eq!(believers(&mesh, node, is_dead), [""; 0], "{node}");
+    }
+    assert!(mesh.probers[0].paths().len() < 55, "not all were probed");
+
+    mesh.run(RECOVERY, &|_, _| true);
+    for (node, prober) in mesh.nodes.iter().zip(&mesh.probers) {
+        let reachability = prober.reachability();
+        assert!(reachability.down_clusters.is_empty(), "{node}");
+        assert!(reachability.is_reachable(&in_use), "{node}");
+    }
+}
+
+#[test]
+fn a_dead_zone_takes_no_live_node_with_it() {
+    let is_dead = |node: &NodeRef| node.cluster == cluster("c1") && node.node.as_str() < "n3";
+    let dead = node_ref("c1", "n22");
+    let mut mesh = with_interest(start_mesh(&[25, 60], 4), &used(&[&dead]));
+
+    mesh.run(DETECTION, &without(is_dead));
+    assert_eq!(believers(&mesh, &dead, is_dead), [""; 0]);
+
+    mesh.run(millis(4_000), &without(is_dead));
+    let live_count = mesh.nodes.iter().filter(|node| !is_dead(node)).count();
+    for node in mesh.nodes.iter().filter(|node| !is_dead(node)) {
+        assert_eq!(believers(&mesh, node, is_dead).len(), live_count, "{node}");
+    }
+}
+
+#[test]
+fn a_flood_of_notices_from_a_peer_is_passed_on_at_a_limited_rate() {
+    let mut mesh = start_mesh(&[40, 30], 5);
+    let sender = node_ref("c1", "n0");
+    let relay = &mut mesh.probers[0];
+
+    let mut sent_count = 0;
+    for tick in 0..300 {
+        let now = mesh.now + TICK * tick;
+        let notice = Notice::Node(node_ref("c1", &format!("n{}", tick % 30)));
+        relay.on_notice(now, &sender, &notice, u8::MAX);
+        sent_count += relay.due_notices(now).len();
+    }
+
+    // Two copies go to 6 neighbours, in ten intervals and once before the notices are combined.
+    assert!((12..=11 * 12).contains(&sent_count), "{sent_count}");
+}
+
+/// A prober whose probes all pass through one slow queue, like the handshakes on a busy node.
+struct BusyNode {
+    now: Instant,
+    prober: Prober,
+    queue: VecDeque<Probe>,
+    /// The nodes that have had their handshake. Their probes are answered at once.
+    connected: BTreeSet<NodeRef>,
+    called_dead: BTreeSet<NodeRef>,
+}
+
+impl BusyNode {
+    /// The handshakes that half a core completes in one tick.
+    const HANDSHAKES_PER_TICK: usize = 5;
+
+    fn new(node_count: usize) -> Self {
+        let now = Instant::now();
+        let mut prober = Prober::new(HealthOptions::default(), node_ref("a", "a1"));
+        let nodes = (0..node_count).map(|number| (Self::node(number), Some(ip("10.2.1.2"))));
+        prober.change_nodes(now, nodes.collect::<BTreeMap<_, _>>());
+
+        Self {
+            now,
+            prober,
+            queue: VecDeque::new(),
+            connected: BTreeSet::new(),
+            called_dead: BTreeSet::new(),
+        }
+    }
+
+    fn node(number: usize) -> NodeRef {
+        node_ref(&format!("c{}", number % 5), &format!("n{number}"))
+    }
+
+    fn run(&mut self, duration: Duration, is_alive: impl Fn(&NodeRef) -> bool) {
+        let end = self.now + duration;
+        while self.now < end {
+            self.now += TICK;
+
+            for probe in self.prober.due(self.now) {
+                if self.connected.contains(&probe.target) {
+                    self.prober
+                        .on_reply(self.now, &probe.target, probe.sequence);
+                } else if is_alive(&probe.target) {
+                    self.queue.push_back(probe);
+                }
+            }
+            for _ in 0..Self::HANDSHAKES_PER_TICK {
+                if let Some(probe) = self.queue.pop_front() {
+                    self.prober
+                        .on_reply(self.now, &probe.target, probe.sequence);
+                    self.connected.insert(probe.target);
+                }
+            }
+            self.called_dead
+                .extend(self.prober.reachability().unreachable);
+        }
+    }
+}
+
+#[test]
+fn thousands_of_nodes_that_come_into_use_at_once_are_all_probed_and_none_is_called_dead() {
+    let mut node = BusyNode::new(5_000);
+    let interest = Interest {
+        used: (0..2_000).map(BusyNode::node).collect(),
+        candidates: BTreeSet::new(),
+    };
+    node.prober.set_interest(node.now, interest.clone());
+
+    node.run(millis(12_000), |_| true);
+    assert_eq!(node.called_dead, BTreeSet::new());
+    assert!(node.prober.is_settled() && interest.used.is_subset(&node.connected));
+
+    node.prober.set_interest(node.now, Interest::default());
+    node.run(millis(35_000), |_| true);
+    assert!(node.prober.paths().len() < 20, "unused nodes are forgotten");
+}
+
+#[test]
+fn a_new_node_is_not_blamed_while_this_node_is_still_setting_up_the_path() {
+    let mut node = BusyNode::new(1_000);
+    for _ in 0..300 {
+        node.prober.excuse_silence(node.now, Excused::NewTargets);
+        node.run(TICK, |_| false);
+    }
+    assert_eq!(node.called_dead, BTreeSet::new());
+
+    node.run(millis(1_700), |_| false);
+    assert!(!node.called_dead.is_empty(), "the excuse has ended");
+}
+
+#[test]
+fn a_restarted_agent_checks_the_nodes_that_were_unreachable_before_it_has_settled() {
+    let mut node = BusyNode::new(1_000);
+    let dead = BusyNode::node(777);
+    node.prober.recheck(node.now, [dead.clone()].into());
+
+    while !node.prober.is_settled() {
+        node.run(TICK, |other| *other != dead);
+    }
+    assert_eq!(node.called_dead, [dead].into());
+}
