@@ -356,6 +356,7 @@ fn visible_to(guest: &ClusterName, status: GetStatusResponse) -> GetStatusRespon
             .filter(|peer| peer == guest)
             .collect(),
         is_border: node.is_border,
+        samples_peers: node.samples_peers,
         wireguard: node.wireguard,
         encrypted_paths: node
             .encrypted_paths

@@ -147,6 +147,7 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
         key_waits_for: report.encryption.key_waits_for.clone(),
         edge: edge::status(&report.edge),
         is_border: node.is_border(),
+        samples_peers: report.sampling.peers,
         applied_revision: report.datapath.applied_revision,
         ..NodeStatus::default()
     };

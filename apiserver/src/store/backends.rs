@@ -144,34 +144,47 @@ impl Backends {
     }
 }
 
+/// How many local nodes report each result for the same target.
+#[derive(Clone, Copy, Default)]
+struct Votes {
+    unreachable: usize,
+    replying: usize,
+}
+
+/// The number of nodes that must fail to reach a node if not all nodes probe it. A single node may
+/// have a network problem of its own.
+const MIN_WITNESSES: usize = 2;
+
 impl<'a> UnreachableNodes<'a> {
     pub(crate) fn new(reports: &'a BTreeMap<ObjectName, NodeReport>) -> Self {
-        // Count how many local nodes cannot reach each target node. A node name of `None` stands for
-        // all nodes of the target cluster.
-        let mut failures: BTreeMap<(&ClusterName, Option<&ObjectName>), usize> = BTreeMap::new();
+        // A node name of `None` stands for all nodes of the target cluster.
+        let mut votes: BTreeMap<(&ClusterName, Option<&ObjectName>), Votes> = BTreeMap::new();
         for report in reports.values() {
             for (cluster, paths) in &report.paths {
-                let unreachable = paths
-                    .iter()
-                    .filter(|(_, path)| !path.reachable)
-                    .map(|(node, _)| Some(node));
-                let is_cluster_down = report.omitted_paths.contains_key(cluster)
-                    && paths.values().all(|path| !path.reachable);
-                for node in unreachable {
-                    *failures.entry((cluster, node)).or_default() += 1;
+                for (node, path) in paths {
+                    let node_votes = votes.entry((cluster, Some(node))).or_default();
+                    node_votes.unreachable += usize::from(!path.reachable);
+                    node_votes.replying += usize::from(path.is_replying());
                 }
-                if is_cluster_down {
-                    *failures.entry((cluster, None)).or_default() += 1;
+
+                let is_incomplete =
+                    report.sampling.peers || report.omitted_paths.contains_key(cluster);
+                if is_incomplete && paths.values().all(|path| !path.reachable) {
+                    votes.entry((cluster, None)).or_default().unreachable += 1;
                 }
             }
         }
 
+        // In a large mesh, only a few local nodes probe each node, so their majority decides.
+        let is_sampled = reports.values().any(|report| report.sampling.peers);
         let mut nodes = Self::default();
-        for ((cluster, node), _) in failures
-            .into_iter()
-            .filter(|(_, count)| count * 2 > reports.len())
-        {
-            nodes.0.entry(cluster).or_default().insert(node);
+        for ((cluster, node), votes) in votes {
+            let has_majority = votes.unreachable * 2 > reports.len();
+            let has_majority_of_probers =
+                votes.unreachable >= MIN_WITNESSES && votes.unreachable > votes.replying;
+            if has_majority || (is_sampled && node.is_some() && has_majority_of_probers) {
+                nodes.0.entry(cluster).or_default().insert(node);
+            }
         }
         nodes
     }
@@ -216,6 +229,35 @@ mod tests {
                 UnreachableNodes::new(&reports).contains(&peer, &node(99)),
                 replying == 0
             );
+        }
+    }
+
+    #[test]
+    fn in_a_large_mesh_the_nodes_that_probe_a_node_decide() {
+        let peer = ClusterName::new("b").unwrap();
+        let node = |number| ObjectName::new(&format!("node-{number}")).unwrap();
+        let path = |reachable| PathReport {
+            reachable,
+            round_trip_micros: 1,
+            ..PathReport::default()
+        };
+
+        for (failing, succeeding, is_unreachable) in [(1, 0, false), (2, 0, true), (2, 2, false)] {
+            let report = |number| {
+                let mut paths = BTreeMap::from([(node(0), path(true))]);
+                if number < failing + succeeding {
+                    paths.insert(node(1), path(number >= failing));
+                }
+
+                let mut report = NodeReport::default();
+                report.paths.insert(peer.clone(), paths);
+                report.sampling.peers = true;
+                (node(number), report)
+            };
+            let reports = (0..20).map(report).collect();
+
+            let verdict = UnreachableNodes::new(&reports).contains(&peer, &node(1));
+            assert_eq!(verdict, is_unreachable, "{failing} against {succeeding}");
         }
     }
 }

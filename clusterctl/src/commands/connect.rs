@@ -1008,10 +1008,12 @@ fn print_proof(proof: &verify::Proof, progress: Progress) -> anyhow::Result<()> 
         "all nodes have the records of the other cluster: {}",
         proof.records
     ))?;
-    progress.success(format_args!(
-        "all {} paths between nodes work: {}",
-        proof.paths, proof.round_trips
-    ))?;
+    let paths = if proof.is_sample {
+        "each node reaches a sample of the other cluster's nodes".to_owned()
+    } else {
+        format!("all {} paths between nodes work", proof.paths)
+    };
+    progress.success(format_args!("{paths}: {}", proof.round_trips))?;
     if let Some(transit) = &proof.transit {
         progress.success(format_args!("{transit}"))?;
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use clap::ValueEnum;
-use landbridge_api::admin::{GetStatusResponse, SetEncryptionRequest};
+use landbridge_api::admin::{GetStatusResponse, NodeStatus, SetEncryptionRequest};
 use landbridge_kvstore_schema::EncryptionMode;
 use landbridge_output::eprintln;
 use serde::Deserialize;
@@ -221,11 +221,23 @@ fn check_ready([near, far]: [&GetStatusResponse; 2]) -> anyhow::Result<()> {
         }
 
         // A node whose agent is down keeps forwarding traffic in the old encryption mode. Recognize
-        // such a node by the fact that the peer's health probes still reach it.
-        let paths = || peer_status.nodes.iter().flat_map(|node| &node.paths);
+        // such a node by the fact that the peer's health probes still reach it. In a large mesh, the
+        // peer may not probe the node, so it counts as alive unless any node has found it dead.
+        let is_sampled = peer_status.nodes.iter().any(|node| node.samples_peers);
         let is_alive = |name: &str| {
-            paths()
-                .any(|path| path.cluster == status.cluster && path.node == name && path.reachable)
+            let verdicts = |nodes: &[NodeStatus]| -> Vec<bool> {
+                let paths = nodes.iter().flat_map(|node| &node.paths);
+                let paths =
+                    paths.filter(|path| path.cluster == status.cluster && path.node == name);
+                paths.map(|path| path.reachable).collect()
+            };
+
+            let peer_verdicts = verdicts(&peer_status.nodes);
+            if is_sampled && peer_verdicts.is_empty() {
+                !verdicts(&status.nodes).contains(&false)
+            } else {
+                peer_verdicts.contains(&true)
+            }
         };
         if let Some(node) = status
             .nodes

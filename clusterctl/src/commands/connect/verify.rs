@@ -25,6 +25,8 @@ pub(super) struct Proof {
     pub(super) records: String,
     /// The number of network paths between the nodes of two clusters, counting each direction.
     pub(super) paths: usize,
+    /// Whether the nodes have probed only some of these paths, because the mesh is large.
+    pub(super) is_sample: bool,
     /// The range of round-trip times between the nodes of the two clusters, formatted for display.
     pub(super) round_trips: String,
     /// The kinds of WireGuard device that the nodes use. Empty if the traffic is not encrypted.
@@ -122,6 +124,10 @@ fn verify_views(
         tunnels: tunnels(clusters),
         transit: describe_transit(clusters),
         paths: 2 * near_nodes * far_nodes,
+        is_sample: clusters
+            .into_iter()
+            .flat_map(reporting)
+            .any(|node| node.samples_peers),
         round_trips: format_round_trip_range(&round_trips),
         wireguard: wireguard_devices(clusters, mode),
         missing_nodes: missing_nodes.map(|node| node.name.clone()).collect(),
@@ -230,7 +236,8 @@ pub(super) fn modes(clusters: [&GetStatusResponse; 2]) -> [EncryptionMode; 2] {
 }
 
 /// Checks that every node uses the encryption `mode` for the other cluster. With `needs_sessions`,
-/// every node must also have a WireGuard session with each reporting node of that cluster.
+/// every node must also have a WireGuard session with each reporting node of that cluster, or in a
+/// large mesh with each node that it probes there.
 pub(super) fn sessions(
     clusters: [&GetStatusResponse; 2],
     mode: EncryptionMode,
@@ -279,7 +286,11 @@ fn encryption_problem(
         return Some(format!("node {name} has no WireGuard device"));
     }
 
-    let lacks_session = (paths.sessions as usize) < reporting(view.other).count();
+    let lacks_session = if node.samples_peers {
+        paths.sessions == 0 || paths.unready > 0
+    } else {
+        (paths.sessions as usize) < reporting(view.other).count()
+    };
     lacks_session.then(|| match &paths.missing[..] {
         [] => format!("node {name} does not know all nodes of cluster {other}"),
         missing => format!("node {name} {NO_HANDSHAKE} {}", missing.join(", ")),
@@ -417,6 +428,19 @@ impl<'a> View<'a> {
             .iter()
             .find(|omitted| omitted.cluster == *other);
         match omitted_paths {
+            // The node probes only some remote nodes, but at least one.
+            _ if node.samples_peers => {
+                let has_result = !round_trips.is_empty()
+                    || !silent_nodes.is_empty()
+                    || !nodes_with_unverified_mtu.is_empty();
+                let has_other_reply = || {
+                    let mut paths = node.paths.iter().filter(|path| path.cluster == *other);
+                    paths.any(|path| path.reachable && path.round_trip_micros > 0)
+                };
+                if !has_result && !has_other_reply() {
+                    return Err(format!("node {name} {NO_RESPONSE} cluster {other}"));
+                }
+            }
             None => silent_nodes.append(&mut unlisted_nodes),
             Some(omitted)
                 if silent_nodes.is_empty() && unlisted_nodes.len() > omitted.replying as usize =>
