@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, Result};
 use landbridge_lab::Programs;
 use landbridge_simulator::{DISCARD_PORT, PodId, Shape, cluster_name};
+use rustix::process::{Pid, Signal, kill_process};
 
 use super::half_core::HalfCore;
 use super::scene::{Plan, Scene};
@@ -44,6 +45,10 @@ const FIRST_PACKETS_LOST: Metric = Metric::at_most(
     0.0,
 );
 const FIRST_PACKET_DELAY: Metric = Metric::at_most("delay of a first packet, p99", "ms", 20.0);
+const UNASSISTED_PACKETS_LOST: Metric =
+    Metric::at_most("the same without the agent: lost", "packets", 0.0);
+const UNASSISTED_PACKET_DELAY: Metric =
+    Metric::at_most("the same without the agent: delay, p99", "ms", 20.0);
 const PLAIN_PACKETS: Metric =
     Metric::at_most("tunnel packets that were not encrypted", "packets", 0.0);
 const DETECTION_TIME: Metric = Metric::relative("a node in use dies: noticed after", "s", 1.1, 2.0);
@@ -61,6 +66,8 @@ pub(super) const METRICS: &[Metric] = &[
     MEMORY,
     FIRST_PACKETS_LOST,
     FIRST_PACKET_DELAY,
+    UNASSISTED_PACKETS_LOST,
+    UNASSISTED_PACKET_DELAY,
     DETECTION_TIME,
     PLAIN_PACKETS,
 ];
@@ -103,9 +110,21 @@ pub(super) fn measure(programs: &Programs, scale: Scale, figures: &mut Figures) 
     figures.set(CPU_AT_REST, rest.cpu_percent);
     figures.set(MEMORY, scene.node_memory_mib()?);
 
-    send_first_packets(&scene, shape, figures)?;
     restart_and_rotate(&mut scene, &traffic, figures)?;
-    kill_node_in_use(&scene, figures)
+    kill_node_in_use(&scene, figures)?;
+
+    // These packets come last, because their sessions would count as nodes in use.
+    let with_agent = FirstPackets::send(&scene, shape, 0)?;
+    with_agent.record(FIRST_PACKETS_LOST, FIRST_PACKET_DELAY, figures);
+
+    let agent = Pid::from_raw(scene.agent_pid()?.cast_signed()).context("the agent has no ID")?;
+    kill_process(agent, Signal::STOP)?;
+    let without_agent = FirstPackets::send(&scene, shape, 1);
+    kill_process(agent, Signal::CONT)?;
+    without_agent?.record(UNASSISTED_PACKETS_LOST, UNASSISTED_PACKET_DELAY, figures);
+
+    figures.set_count(PLAIN_PACKETS, scene.nodes.counts().plain);
+    Ok(())
 }
 
 pub(super) fn measure_with_half_a_core(
@@ -233,40 +252,57 @@ fn end_phase(scene: &Scene, metric: Metric, dead_count: u64, figures: &mut Figur
     Ok(())
 }
 
-/// Sends one datagram each to pods on nodes that have had no traffic, and that are not the first nodes of
-/// their cluster, which an agent probes anyway.
-fn send_first_packets(scene: &Scene, shape: Shape, figures: &mut Figures) -> Result<()> {
-    let client = scene.cluster.pod("client-0")?.host();
-    let socket = client.inside(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
+/// What has become of one datagram each to pods on nodes that have had no traffic.
+struct FirstPackets {
+    lost_count: usize,
+    /// The delays of the others, shortest first.
+    delays: Vec<Duration>,
+}
 
-    let first_index = shape.nodes / 4;
-    let count = FIRST_PACKETS_PER_PEER.min(shape.nodes.div_ceil(2));
-    let mut departures = Vec::new();
-    for index in first_index..first_index + count {
-        for cluster in Shape::peer_ids(PEER_COUNT) {
-            let number = u32::try_from(departures.len())?;
-            let pod = shape.address_of(PodId { cluster, index });
+impl FirstPackets {
+    /// Sends the datagrams. Each of the two rounds has its own nodes, and spares the first nodes of
+    /// each cluster, which an agent probes anyway.
+    fn send(scene: &Scene, shape: Shape, round: u32) -> Result<Self> {
+        let client = scene.cluster.pod("client-0")?.host();
+        let socket = client.inside(|| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)))??;
 
-            departures.push(Instant::now());
-            socket.send_to(&number.to_be_bytes(), (pod, DISCARD_PORT))?;
-            sleep(FIRST_PACKET_INTERVAL);
+        let count = FIRST_PACKETS_PER_PEER.min(shape.nodes / 3);
+        let first_index = shape.nodes / 4 + round * count;
+        let mut numbers = round * count * u32::from(PEER_COUNT)..;
+        let mut departures = Vec::new();
+        for index in first_index..first_index + count {
+            for (cluster, number) in Shape::peer_ids(PEER_COUNT).zip(&mut numbers) {
+                let pod = shape.address_of(PodId { cluster, index });
+
+                departures.push((number, Instant::now()));
+                socket.send_to(&number.to_be_bytes(), (pod, DISCARD_PORT))?;
+                sleep(FIRST_PACKET_INTERVAL);
+            }
+        }
+        sleep(FIRST_PACKET_TIMEOUT);
+
+        scene.check_simulator()?;
+        let arrivals = scene.nodes.arrivals();
+        let mut delays: Vec<_> = departures
+            .iter()
+            .filter_map(|(number, departure)| {
+                Some(arrivals.get(number)?.duration_since(*departure))
+            })
+            .collect();
+        delays.sort();
+
+        Ok(Self {
+            lost_count: departures.len() - delays.len(),
+            delays,
+        })
+    }
+
+    fn record(&self, lost: Metric, delay: Metric, figures: &mut Figures) {
+        figures.set_count(lost, self.lost_count as u64);
+        if let Some(&p99) = self.delays.get(self.delays.len() * 99 / 100) {
+            figures.set(delay, millis(p99));
         }
     }
-    sleep(FIRST_PACKET_TIMEOUT);
-
-    scene.check_simulator()?;
-    let arrivals = scene.nodes.arrivals();
-    let mut delays: Vec<_> = (0..)
-        .zip(&departures)
-        .filter_map(|(number, departure)| Some(arrivals.get(&number)?.duration_since(*departure)))
-        .collect();
-    delays.sort();
-
-    figures.set_count(FIRST_PACKETS_LOST, (departures.len() - delays.len()) as u64);
-    if let Some(&p99) = delays.get(delays.len() * 99 / 100) {
-        figures.set(FIRST_PACKET_DELAY, millis(p99));
-    }
-    Ok(())
 }
 
 /// This also shows that the agent still notices a node that is really dead.
