@@ -127,7 +127,13 @@ async fn start_parts(
     let mut datapath = OpenDatapath::open(node, &config.datapath, netlink, records, health).await?;
 
     services::start(node, &config.services, &mut datapath, probes.services)?;
-    encryption::start(node, &config.encryption, &datapath, probes.results)?;
+    encryption::start(
+        node,
+        &config.encryption,
+        &datapath,
+        probes.results,
+        probes.wireguard,
+    )?;
     edge::start(node, &config.edge, &mut datapath)?;
     cni::installation::start(node, config.cni_dirs.clone(), datapath.view.clone());
 

@@ -21,19 +21,20 @@ mod metrics;
 mod process;
 mod routes;
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use landbridge_agent_mesh::{
-    EncryptionPlan, ForwardedRoutes, ForwardingPlan, LinkCut, NodeRef, Peers, Reachability,
-    Rotation, RotationStep, wireguard_mtu,
+    EncryptionPlan, ForwardedRoutes, ForwardingPlan, LinkCut, NodeRef, PeerInputs, Peers,
+    Reachability, Rotation, RotationStep, wireguard_mtu,
 };
 use landbridge_checks::{self as checks, Problem};
 use landbridge_daemon::latest;
 use landbridge_kvstore_client::KvClient;
-use landbridge_kvstore_schema::{EncryptionReport, WireGuardKind};
+use landbridge_kvstore_schema::{EncryptionReport, PublicKey, WireGuardKind};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::block_in_place;
 use tokio::time::sleep_until;
@@ -48,15 +49,17 @@ use self::process::WireGuardProcess;
 use self::routes::TunnelRoutes;
 use crate::datapath::OpenDatapath;
 use crate::datapath::reconciler::NewWireGuard;
-use crate::health::Health;
+use crate::health::{Health, WireGuardNeeds};
 use crate::host::netlink::{Netlink, NetlinkError, NetworkChange, Notifications};
 use crate::host::node_network::WIREGUARD_INTERFACE;
-use crate::host::repair_schedule::RepairSchedule;
+use crate::host::repair_schedule::{RepairSchedule, audit_interval};
 use crate::host::sysctl;
 use crate::node::{NodeContext, NodeSettings};
 
 /// How often the WireGuard device is compared with its desired state while no input changes.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
+/// If listing the device's peers is slow, the idle interval is this many times as long as that.
+const IDLE_FACTOR: u32 = 200;
 /// How often the WireGuard device is polled while a handshake is expected. Traffic to a node with a
 /// new key is interrupted until the agent sees that node's handshake.
 const FAST_INTERVAL: Duration = Duration::from_millis(40);
@@ -66,6 +69,11 @@ const FAST_POLLING_TIME: Duration = Duration::from_secs(4);
 /// The pause after each WireGuard update, as a multiple of the update's duration. This limits CPU
 /// use if many nodes change.
 const PAUSE_FACTOR: u32 = 3;
+/// The number of new nodes or handshakes above which the work for them may delay health probes.
+const BULK_LEN: usize = 64;
+/// The time that is allowed for each handshake after a key rotation. A handshake takes about a
+/// seventh of it on an idle core.
+const HANDSHAKE_TIME: Duration = Duration::from_millis(2);
 /// The maximum number of nodes that are reported as holding up a key rotation
 /// ([`EncryptionReport::key_waits_for`]).
 const MAX_REPORTED_NODES: usize = 5;
@@ -83,10 +91,15 @@ pub(crate) struct EncryptionArgs {
     /// Rotation interval for the node's WireGuard key; 0s disables rotation
     #[arg(long, value_name = "DURATION", default_value = "30d")]
     key_lifetime: humantime::Duration,
+
+    /// Keep a WireGuard session with every node, also in a mesh of more than 256 nodes. Use this if
+    /// a firewall without NAT blocks WireGuard handshakes from other clusters
+    #[arg(long)]
+    keep_all_sessions: bool,
 }
 
 /// Starts the task that manages WireGuard, and adds its state to the node report. `health` tells the
-/// task which nodes respond to health probes.
+/// task which nodes are probed and respond, and `probe_needs` tells the prober about WireGuard.
 ///
 /// # Errors
 /// If the state directory is not writable, or if a netlink socket cannot be opened.
@@ -95,6 +108,7 @@ pub(crate) fn start(
     args: &EncryptionArgs,
     datapath: &OpenDatapath,
     health: watch::Receiver<Health>,
+    probe_needs: watch::Sender<WireGuardNeeds>,
 ) -> anyhow::Result<()> {
     let settings = node.settings;
     let has_ipv6_uplink = node.uplinks.iter().any(|uplink| uplink.ipv6.is_some());
@@ -108,11 +122,12 @@ pub(crate) fn start(
     let inputs = Inputs {
         plans: node.plan.encryption.subscribe(),
         health,
+        probe_needs,
         link_cuts: node.plan.link_cuts.subscribe(),
         reconciler: datapath.new_wireguard.clone(),
     };
     let routes = datapath.forwarded_routes.clone();
-    let (encryptor, state) = Encryptor::new(settings, *args.key_lifetime, device, inputs, routes)?;
+    let (encryptor, state) = Encryptor::new(settings, args, device, inputs, routes)?;
 
     let metrics = ForwarderMetrics(encryptor.forwarder.subscribe());
     node.metrics.register_collector(Box::new(metrics));
@@ -127,6 +142,7 @@ pub(crate) fn start(
 pub(crate) struct Inputs {
     pub(crate) plans: watch::Receiver<Option<Arc<EncryptionPlan>>>,
     pub(crate) health: watch::Receiver<Health>,
+    pub(crate) probe_needs: watch::Sender<WireGuardNeeds>,
     pub(crate) link_cuts: watch::Receiver<Vec<LinkCut>>,
     pub(crate) reconciler: mpsc::Sender<NewWireGuard>,
 }
@@ -176,7 +192,15 @@ pub(crate) struct Encryptor {
     device: Option<Device>,
     routes: TunnelRoutes,
     peers: Peers,
+    keeps_all_sessions: bool,
+    /// The nodes that this node probes, or `None` until the prober has started.
+    probed_nodes: Option<Arc<BTreeSet<NodeRef>>>,
+    /// How long the kernel has taken to list the peers of a large mesh the last time. It cannot list
+    /// only some, so that has to happen less often.
+    listing_time: Duration,
     checks: KeyChecks,
+    /// The nodes that have to confirm this node's next key, by router IP.
+    asked_nodes: BTreeMap<IpAddr, NodeRef>,
     /// The progress of switching to a new WireGuard key, or `None` unless the node's next public
     /// key is in the store.
     rotation: Option<Rotation>,
@@ -199,19 +223,19 @@ pub(crate) struct Encryptor {
 
 impl Encryptor {
     /// Creates the encryption task and a receiver for its status. Loads the node's WireGuard keys, or
-    /// generates the first key. Keys are rotated after `lifetime`; zero disables rotation.
+    /// generates the first key.
     ///
     /// # Errors
     /// If the state directory is not writable.
     pub(crate) fn new(
         node: &NodeSettings,
-        lifetime: Duration,
+        args: &EncryptionArgs,
         settings: DeviceSettings,
         inputs: Inputs,
         forwarded_routes: watch::Sender<Arc<ForwardedRoutes>>,
     ) -> anyhow::Result<(Self, watch::Receiver<EncryptionReport>)> {
         let this = node.node_ref();
-        let keys = block_in_place(|| KeyFiles::open(&node.state_dir, &this, lifetime))?;
+        let keys = block_in_place(|| KeyFiles::open(&node.state_dir, &this, *args.key_lifetime))?;
         let (report, reports) = watch::channel(EncryptionReport::default());
         let now = Instant::now();
 
@@ -222,6 +246,9 @@ impl Encryptor {
             notifications: Notifications::subscribe()?,
             repairs: RepairSchedule::default(),
             peers: Peers::new(keys.endpoints().clone()),
+            keeps_all_sessions: args.keep_all_sessions,
+            probed_nodes: None,
+            listing_time: Duration::ZERO,
             keys,
             routes: TunnelRoutes::new(settings.tunnel_port),
             process: WireGuardProcess::new(node.wireguard_folder()),
@@ -229,6 +256,7 @@ impl Encryptor {
             opener: DeviceOpener::new(settings),
             device: None,
             checks: KeyChecks::default(),
+            asked_nodes: BTreeMap::new(),
             rotation: None,
             reachability: Arc::default(),
             fast_polling_until: now,
@@ -271,7 +299,8 @@ impl Encryptor {
 
                 // Pause in proportion to the duration of the WireGuard update, to limit CPU use
                 // while many nodes change.
-                let pause = begin.elapsed().min(FAST_INTERVAL) * PAUSE_FACTOR;
+                let work_time = begin.elapsed().min(FAST_INTERVAL).max(self.listing_time);
+                let pause = work_time * PAUSE_FACTOR;
                 self.wait(&plan, Instant::now() + pause).await;
             }
         };
@@ -293,7 +322,7 @@ impl Encryptor {
 
     /// Returns when the next WireGuard update is due if no input changes before then.
     fn next_step_time(&self, now: Instant) -> Instant {
-        let mut due = now + IDLE_INTERVAL;
+        let mut due = now + IDLE_INTERVAL.max(self.listing_time * IDLE_FACTOR);
         let next_attempt = if self.device.is_some() {
             self.peers.next_attempt()
         } else {
@@ -351,7 +380,7 @@ impl Encryptor {
                 }
                 Ok(()) = self.inputs.plans.changed() => due = now,
                 Ok(()) = self.inputs.health.changed() => {
-                    if self.suspects_hanging_process() {
+                    if self.suspects_hanging_process() || self.must_follow_probes(plan) {
                         due = now;
                     }
                 }
@@ -377,36 +406,67 @@ impl Encryptor {
         }
     }
 
-    /// Handles a key rotation message, in which another node either asks whether this node has
-    /// installed its next public key, or confirms that it has installed ours. Returns `false` if
-    /// the message was ignored.
+    /// Handles a message from another agent, see [`Message`]. Returns `false` if the message was
+    /// ignored, or needs no update of the device.
     fn handle_key_check(
         &mut self,
         plan: &EncryptionPlan,
         sender: IpAddr,
         message: Message,
     ) -> bool {
-        let Some((node, _)) = plan
-            .required()
-            .find(|(_, node)| node.router == Some(sender))
-        else {
-            return false;
-        };
+        let now = Instant::now();
 
-        match (message, &mut self.rotation) {
-            (Message::Question(key), _)
-                if self.failure.is_none() && self.peers.knows(node, key) =>
-            {
-                self.fast_polling_until = Instant::now() + FAST_POLLING_TIME;
-                self.checks.send(sender, Message::Answer(key));
-                true
+        match message {
+            Message::Question(key) => {
+                let is_known =
+                    self.failure.is_none() && self.sender_with(plan, sender, key).is_some();
+                if is_known {
+                    self.fast_polling_until = now + FAST_POLLING_TIME;
+                    self.checks.send(sender, Message::Answer(key));
+                }
+                is_known
             }
-            (Message::Answer(key), Some(rotation)) if self.keys.public().next == Some(key) => {
-                rotation.on_answer(Instant::now(), node.clone());
-                true
+            Message::Answer(key) => {
+                let node = self.asked_nodes.get(&sender);
+                let (Some(rotation), Some(node)) = (&mut self.rotation, node) else {
+                    return false;
+                };
+
+                let is_next_key = self.keys.public().next == Some(key);
+                if is_next_key {
+                    rotation.on_answer(now, node.clone());
+                }
+                is_next_key
             }
-            _ => false,
+            Message::BehindNat(key) => {
+                let Some(node) = self.sender_with(plan, sender, key) else {
+                    return false;
+                };
+                self.peers.note_behind_nat(now, node.cluster)
+            }
         }
+    }
+
+    /// Returns the node with the router IP `sender`, if the device has `key` for that node.
+    fn sender_with(
+        &self,
+        plan: &EncryptionPlan,
+        sender: IpAddr,
+        key: PublicKey,
+    ) -> Option<NodeRef> {
+        let node = self.peers.owner(key)?;
+        let is_sender = plan.is_required(node) && plan.nodes.get(node)?.router == Some(sender);
+        is_sender.then(|| node.clone())
+    }
+
+    /// Whether the prober has other targets than at the last update, and that matters for sessions.
+    fn must_follow_probes(&self, plan: &EncryptionPlan) -> bool {
+        let health = self.inputs.health.borrow();
+        let address = |nodes: &Option<Arc<_>>| nodes.as_ref().map(Arc::as_ptr);
+
+        plan.sampling.peers
+            && !plan.clusters.is_empty()
+            && address(&health.probed_nodes) != address(&self.probed_nodes)
     }
 
     /// Returns whether the next update should check for a hung userspace WireGuard process. A hang
@@ -428,6 +488,11 @@ impl Encryptor {
     /// Performs one WireGuard update: advances key rotation, brings the device to the desired state
     /// in `plan`, and reports the result.
     async fn step(&mut self, plan: &EncryptionPlan) {
+        self.probed_nodes
+            .clone_from(&self.inputs.health.borrow().probed_nodes);
+        let is_adding_nodes = plan.nodes.len() > self.peers.node_count() + BULK_LEN;
+        self.tell_prober(|needs| needs.is_adding_nodes = is_adding_nodes && self.failure.is_none());
+
         // The device is updated even if key rotation fails, so that a key that cannot be saved does
         // not stop traffic.
         let rotated = self.rotate(plan);
@@ -448,7 +513,7 @@ impl Encryptor {
         }
 
         let updated = if plan.clusters.is_empty() {
-            self.remove_device(plan).await
+            self.remove_device().await
         } else {
             self.update_device(plan).await
         };
@@ -457,6 +522,23 @@ impl Encryptor {
         self.failure = Failure::after(self.failure.as_ref(), updated.and(rotated), now);
         self.forwarder_failure = Failure::after(self.forwarder_failure.as_ref(), forwarded, now);
         self.publish_report(plan, now);
+
+        let silent_nodes = self
+            .rotation
+            .iter()
+            .flat_map(|rotation| rotation.waits_for(now));
+        self.tell_prober(|needs| {
+            needs.is_adding_nodes = false;
+            needs.silent_nodes = silent_nodes.cloned().collect();
+        });
+    }
+
+    fn tell_prober(&self, change: impl FnOnce(&mut WireGuardNeeds)) {
+        self.inputs.probe_needs.send_if_modified(|needs| {
+            let previous_needs = needs.clone();
+            change(needs);
+            *needs != previous_needs
+        });
     }
 
     /// Updates the encryption section of the node report.
@@ -467,10 +549,18 @@ impl Encryptor {
             .flat_map(|rotation| rotation.waits_for(now))
             .take(MAX_REPORTED_NODES);
         let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
+        let inputs = PeerInputs {
+            this_node: &self.this,
+            own_keys: self.keys.public(),
+            plan,
+            probed_nodes: self.probed_nodes.as_deref(),
+            keeps_all_sessions: self.keeps_all_sessions,
+            forwarded_routes: &self.forwarder.routes(),
+        };
 
         let mut report = EncryptionReport {
             device: self.device.as_ref().map(Device::kind),
-            clusters: self.peers.paths(now, plan, &reachability),
+            clusters: self.peers.paths(now, &inputs, &reachability),
             key_waits_for: waits_for.map(ToString::to_string).collect(),
             bad_links: Vec::new(),
             problems: self
@@ -513,15 +603,15 @@ impl Encryptor {
             }
         };
 
-        // Before this node switches to its next key, all reachable nodes must confirm that they
-        // have installed it. A forced rotation does not wait for them.
-        let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
+        // A forced rotation does not wait for other nodes.
         let is_forced = plan.retired.forced.contains(&current);
-        let required_nodes = plan.required().filter(|(name, node)| {
-            !is_forced && node.router.is_some() && reachability.is_reachable(name)
-        });
+        self.asked_nodes = match self.nodes_to_ask(plan) {
+            _ if is_forced => BTreeMap::new(),
+            Some(nodes) => nodes,
+            None => return Ok(()),
+        };
 
-        let mut required_nodes: Vec<_> = required_nodes.map(|(name, _)| name).collect();
+        let mut required_nodes: Vec<_> = self.asked_nodes.values().collect();
         let rotation = self.rotation.get_or_insert_with(|| Rotation::new(now));
 
         // The forwarder's neighbours in this cluster need the key too, even without WireGuard between
@@ -548,6 +638,27 @@ impl Encryptor {
             }
         }
         Ok(())
+    }
+
+    /// Returns the nodes that must confirm this node's next key before the switch, by router IP: the
+    /// reachable nodes, but in a large cluster only those with a session. Returns `None` until the
+    /// sessions are known.
+    fn nodes_to_ask(&self, plan: &EncryptionPlan) -> Option<BTreeMap<IpAddr, NodeRef>> {
+        let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
+        let nodes_in_use: Option<BTreeSet<&NodeRef>> =
+            self.peers.nodes_in_use().map(Iterator::collect);
+
+        let mut nodes = BTreeMap::new();
+        for (name, node) in plan.required() {
+            let is_sampled = plan.sampling.applies_to(&name.cluster, &self.this.cluster);
+            if is_sampled && !nodes_in_use.as_ref()?.contains(name) {
+                continue;
+            }
+            if let Some(router) = node.router.filter(|_| reachability.is_reachable(name)) {
+                nodes.insert(router, name.clone());
+            }
+        }
+        Some(nodes)
     }
 
     /// Drops the handle of the WireGuard device if its interface was deleted, replaced, set down or
@@ -579,9 +690,12 @@ impl Encryptor {
         // Re-read the routes periodically, in case another program has changed them.
         if is_route_reload_due || self.device.is_none() {
             let begin = Instant::now();
-            self.next_audit = begin + IDLE_INTERVAL * 2;
+            if self.device.is_none() {
+                self.routes.forget();
+            }
             self.routes.reload(&self.netlink).await?;
             self.repairs.finished(begin, Instant::now());
+            self.next_audit = begin + audit_interval(plan.nodes.len());
 
             // Save the peers' UDP endpoints, so that a recreated device can reach nodes behind NAT.
             block_in_place(|| self.keys.save_endpoints(self.peers.learned()));
@@ -597,21 +711,7 @@ impl Encryptor {
             Some(device) => device,
             None => self.open_device().await?,
         };
-        let has_key_changed = device.set_key(self.keys.private()).await?;
-        if has_key_changed {
-            self.peers.restart(Instant::now());
-        }
-
-        let actual_peers = device.peers().await?;
-        let peer_changes = self.peers.step(
-            Instant::now(),
-            &self.this,
-            self.keys.public(),
-            plan,
-            &actual_peers,
-            &self.forwarder.routes(),
-        );
-        device.change(&peer_changes).await?;
+        self.update_peers(&mut device, plan).await?;
         device.ensure_address(&self.netlink).await?;
 
         // Some routes have the tunnel address as their source, so it comes first. If that fails,
@@ -632,7 +732,51 @@ impl Encryptor {
         self.checks
             .open()
             .context("cannot open the UDP port where agents confirm keys")?;
+
+        let warning = Message::BehindNat(self.keys.public().current);
+        let nodes = self.peers.take_nat_warnings(Instant::now());
+        for router in nodes.into_iter().filter_map(|node| node.router) {
+            self.checks.send(router, warning);
+        }
         Ok(blocking_result?)
+    }
+
+    /// Brings the key and the peers of the device in line with `plan`.
+    async fn update_peers(
+        &mut self,
+        device: &mut Device,
+        plan: &EncryptionPlan,
+    ) -> anyhow::Result<()> {
+        let has_key_changed = device.set_key(self.keys.private()).await?;
+        if has_key_changed {
+            let now = Instant::now();
+            self.peers.restart(now);
+
+            let session_count = self.peers.session_count();
+            if session_count > BULK_LEN {
+                let until = now + HANDSHAKE_TIME * u32::try_from(session_count)?;
+                self.tell_prober(|needs| needs.handshakes_until = Some(until));
+            }
+        }
+
+        let begin = Instant::now();
+        let listing = device.peers(!plan.sampling.peers).await?;
+        self.listing_time = if plan.sampling.peers && device.kind() == WireGuardKind::Kernel {
+            begin.elapsed()
+        } else {
+            Duration::ZERO
+        };
+
+        let inputs = PeerInputs {
+            this_node: &self.this,
+            own_keys: self.keys.public(),
+            plan,
+            probed_nodes: self.probed_nodes.as_deref(),
+            keeps_all_sessions: self.keeps_all_sessions || !device.has_idle_peers(),
+            forwarded_routes: &self.forwarder.routes(),
+        };
+        let changes = block_in_place(|| self.peers.step(Instant::now(), &inputs, &listing));
+        device.change(&changes).await
     }
 
     async fn open_device(&mut self) -> anyhow::Result<Device> {
@@ -653,20 +797,12 @@ impl Encryptor {
         Ok(device)
     }
 
-    async fn remove_device(&mut self, plan: &EncryptionPlan) -> anyhow::Result<()> {
+    async fn remove_device(&mut self) -> anyhow::Result<()> {
         if !self.is_clean {
             self.device = None;
             self.checks = KeyChecks::default();
             self.routes.forget();
-            let routes = ForwardedRoutes::default();
-            self.peers.step(
-                Instant::now(),
-                &self.this,
-                self.keys.public(),
-                plan,
-                &[],
-                &routes,
-            );
+            self.peers = Peers::default();
             clean_up(&self.netlink).await?;
             self.is_clean = true;
         }

@@ -165,6 +165,9 @@ encryption:
   type: wireguard
   # Rotation interval for each node's key; 0s disables rotation
   keyLifetime: 30d
+  # Keep a session with every node, also in a mesh of more than 256 nodes. Needed only if a firewall
+  # without NAT blocks WireGuard handshakes from other clusters
+  keepAllSessions: false
   # Resource requests and limits for the container that encrypts on nodes without kernel support,
   # and that forwards the traffic through border nodes. Request more CPU for busy border nodes
   userSpaceResources: {requests: {cpu: 50m, memory: 8Mi}}

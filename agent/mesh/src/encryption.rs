@@ -16,13 +16,16 @@ mod rotation;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+use imbl::OrdMap;
 use landbridge_bpf_maps::CidrKey;
 use landbridge_kvstore_schema::{
-    ClusterEncryption, ClusterName, EncryptionMode, Forwarding, IpPrefix, NodeKeys, RetiredKeys,
-    WIREGUARD_PORT, WireGuardKind,
+    ClusterEncryption, ClusterName, EncryptionMode, Forwarding, IpPrefix, NodeKeys, ProbeSampling,
+    RetiredKeys, WIREGUARD_PORT, WireGuardKind,
 };
 
-pub use self::peers::{DevicePeer, KEEPALIVE_SECONDS, NextAttempt, PeerChange, Peers};
+pub use self::peers::{
+    DevicePeer, KEEPALIVE_SECONDS, NextAttempt, PeerChange, PeerInputs, PeerListing, Peers,
+};
 pub use self::rotation::{Rotation, RotationStep};
 use crate::address_ranges::cidr_key;
 use crate::{FORWARDING_OVERHEAD, ForwardingPlan, MeshNode, NodeRef};
@@ -73,7 +76,9 @@ pub struct EncryptionPlan {
     /// The clusters whose encryption mode is not "off".
     pub clusters: BTreeMap<ClusterName, EncryptionMode>,
     /// The WireGuard peers: all other nodes of the clusters whose encryption mode is not "off".
-    pub nodes: BTreeMap<NodeRef, EncryptedNode>,
+    pub nodes: EncryptedNodes,
+    /// The clusters that are too large for a session with each node.
+    pub sampling: ProbeSampling,
     /// The address at which the tunnels from peers with ambiguous node IPs end on this node. `None`
     /// if there is no such peer.
     pub tunnel_address: Option<IpAddr>,
@@ -83,6 +88,10 @@ pub struct EncryptionPlan {
     /// The plan of the forwarder, or `None` if no peer needs one.
     pub forwarding: Option<ForwardingPlan>,
 }
+
+/// The WireGuard peers by name. Comparing a map with an edited copy takes time in proportion to
+/// their difference.
+pub type EncryptedNodes = OrdMap<NodeRef, EncryptedNode>;
 
 /// A remote node that is a WireGuard peer of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -115,17 +124,23 @@ impl EncryptionPlan {
     pub fn without_tunnel_addresses(&self) -> Self {
         let mut plan = self.clone();
         if let Some(own_address) = plan.tunnel_address.take() {
-            plan.nodes
-                .retain(|_, node| node.source != Some(own_address));
+            for (name, node) in &self.nodes {
+                if node.source == Some(own_address) {
+                    plan.nodes.remove(name);
+                }
+            }
         }
         plan
     }
 
+    /// Whether all traffic to a node must be encrypted.
+    pub fn is_required(&self, node: &NodeRef) -> bool {
+        self.clusters.get(&node.cluster) == Some(&EncryptionMode::On)
+    }
+
     /// Returns the nodes to which all traffic must be encrypted.
     pub fn required(&self) -> impl Iterator<Item = (&NodeRef, &EncryptedNode)> {
-        self.nodes
-            .iter()
-            .filter(|(name, _)| self.clusters.get(&name.cluster) == Some(&EncryptionMode::On))
+        self.nodes.iter().filter(|(name, _)| self.is_required(name))
     }
 }
 

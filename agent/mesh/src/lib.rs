@@ -51,8 +51,8 @@ mod names;
 pub use announcement::address_claims::{AddressClaims, ClaimAction, ClaimKind, MacAddress};
 pub use announcement::announcing_node::Announcements;
 pub use encryption::{
-    DevicePeer, EncryptedNode, Encryption, EncryptionPlan, KEEPALIVE_SECONDS, NextAttempt,
-    PeerChange, Peers, Rotation, RotationStep, wireguard_mtu,
+    DevicePeer, EncryptedNode, EncryptedNodes, Encryption, EncryptionPlan, KEEPALIVE_SECONDS,
+    NextAttempt, PeerChange, PeerInputs, PeerListing, Peers, Rotation, RotationStep, wireguard_mtu,
 };
 pub use forwarding::{
     ClusterRoutes, FORWARDING_OVERHEAD, ForwardedCluster, ForwardedNode, ForwardedRoutes,

@@ -12,6 +12,16 @@ pub struct NodeRef {
     pub node: ObjectName,
 }
 
+impl NodeRef {
+    /// Returns a name that sorts before or at every node of `cluster`, as the start of a range.
+    pub(crate) fn first_in(cluster: &ClusterName) -> Self {
+        Self {
+            cluster: cluster.clone(),
+            node: ObjectName::new("0").expect("a digit is a valid name"),
+        }
+    }
+}
+
 impl fmt::Display for NodeRef {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", self.cluster, self.node)

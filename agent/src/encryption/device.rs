@@ -5,7 +5,7 @@ use std::os::fd::AsFd as _;
 use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
-use landbridge_agent_mesh::{DevicePeer, PeerChange};
+use landbridge_agent_mesh::{PeerChange, PeerListing};
 use landbridge_bpf_maps::WIREGUARD_PORT;
 use landbridge_kvstore_schema::{WireGuardKind, is_tunnel_address};
 use landbridge_wireguard::PrivateKey;
@@ -20,6 +20,10 @@ use crate::host::{sysctl, tun};
 /// A placeholder address for the WireGuard interface. With `rp_filter` enabled, the kernel drops
 /// packets that arrive on an interface without any address.
 const UNUSED_ADDRESS: Ipv4Addr = Ipv4Addr::new(169, 254, 76, 66);
+
+/// The maximum number of peer changes in one request to the userspace process, which forwards no
+/// packets while it handles a request.
+const CHANGES_PER_REQUEST: usize = 512;
 
 /// What may run WireGuard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -43,6 +47,10 @@ pub(super) struct Device {
     index: u32,
     key: PrivateKey,
     backend: Backend,
+    /// Whether the device can have peers without keepalives.
+    has_idle_peers: bool,
+    /// Whether all peers have been read through this handle.
+    has_listed_peers: bool,
 }
 
 enum Backend {
@@ -62,6 +70,10 @@ impl Device {
             Backend::Kernel(_) => WireGuardKind::Kernel,
             Backend::UserSpace(_) => WireGuardKind::UserSpace,
         }
+    }
+
+    pub(super) const fn has_idle_peers(&self) -> bool {
+        self.has_idle_peers
     }
 
     /// Assigns [`UNUSED_ADDRESS`] to the WireGuard interface if the address is missing. Without any
@@ -106,17 +118,30 @@ impl Device {
     async fn write_key(&mut self) -> anyhow::Result<()> {
         match &mut self.backend {
             Backend::Kernel(kernel) => kernel.set_key(&self.key).await.with_context(port_advice),
-            Backend::UserSpace(_) => self.ask(&Request::SetKey(self.key.clone())).map(drop),
+            Backend::UserSpace(_) => {
+                let reply = self.ask(&Request::SetKey(self.key.clone()))?;
+                self.has_idle_peers = reply.has_idle_peers;
+                Ok(())
+            }
         }
     }
 
-    pub(super) async fn peers(&mut self) -> anyhow::Result<Vec<DevicePeer>> {
+    /// Reads the peers. After the first call, a userspace device lists only its active peers, unless
+    /// `needs_all` is set. The kernel always lists all.
+    pub(super) async fn peers(&mut self, needs_all: bool) -> anyhow::Result<PeerListing> {
+        let is_first_listing = !std::mem::replace(&mut self.has_listed_peers, true);
+
         match &mut self.backend {
-            Backend::Kernel(kernel) => kernel
-                .peers()
-                .await
-                .context("cannot read the peers of WireGuard"),
-            Backend::UserSpace(_) => Ok(self.ask(&Request::Read)?.peers),
+            Backend::Kernel(kernel) => {
+                let peers = kernel.peers().await;
+                Ok(PeerListing::All(
+                    peers.context("cannot read the peers of WireGuard")?,
+                ))
+            }
+            Backend::UserSpace(_) if needs_all || is_first_listing || !self.has_idle_peers => {
+                Ok(PeerListing::All(self.ask(&Request::Read)?.peers))
+            }
+            Backend::UserSpace(_) => Ok(PeerListing::Active(self.ask(&Request::ReadActive)?.peers)),
         }
     }
 
@@ -127,7 +152,12 @@ impl Device {
                 .change(changes)
                 .await
                 .context("cannot change the peers of WireGuard"),
-            Backend::UserSpace(_) => self.ask(&Request::Change(changes.to_vec())).map(drop),
+            Backend::UserSpace(_) => {
+                for chunk in changes.chunks(CHANGES_PER_REQUEST) {
+                    self.ask(&Request::Change(chunk.to_vec()))?;
+                }
+                Ok(())
+            }
         }
     }
 
@@ -190,6 +220,8 @@ impl DeviceOpener {
             index: link.index,
             key: key.clone(),
             backend,
+            has_idle_peers: true,
+            has_listed_peers: false,
         };
         device.write_key().await?;
 

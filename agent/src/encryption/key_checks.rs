@@ -1,5 +1,6 @@
-//! Lets an agent ask other agents whether they have installed its next WireGuard public key. Each UDP
-//! datagram consists of one byte for the message type, followed by the key.
+//! Lets an agent ask other agents whether they have installed its next WireGuard public key, and tell
+//! them that they are behind NAT. Each UDP datagram consists of one byte for the message type,
+//! followed by a key.
 //!
 //! Datagrams are only accepted from the tunnel, which authenticates the sender's router address.
 
@@ -15,7 +16,7 @@ use tokio::net::UdpSocket;
 use super::process::udp_socket;
 use crate::host::node_network::OVERLAY_INTERFACE;
 
-/// The length of a UDP message between agents: one byte that marks it as a question or an answer,
+/// The length of a UDP message between agents: one byte for the message type,
 /// and a 32-byte WireGuard public key.
 const DATAGRAM_LEN: usize = 33;
 
@@ -26,6 +27,9 @@ pub(super) enum Message {
     /// Confirms that the sender's WireGuard device has this public key, and that the sender is
     /// watching for a handshake that uses the key.
     Answer(PublicKey),
+    /// Says that the receiver's packets reach the sender, which has this public key, from an
+    /// endpoint that the receiver has not published.
+    BehindNat(PublicKey),
 }
 
 #[derive(Debug, Default)]
@@ -43,12 +47,12 @@ impl KeyChecks {
         Ok(())
     }
 
-    /// Asks another agent whether it has installed a WireGuard key, or answers such a question.
-    /// Errors are ignored, because the node that rotates its key repeats unanswered questions.
+    /// Sends a message to another agent. Errors are ignored, because all messages are repeated.
     pub(super) fn send(&self, to: IpAddr, message: Message) {
         let (kind, PublicKey(key)) = match message {
             Message::Question(key) => (b'?', key),
             Message::Answer(key) => (b'!', key),
+            Message::BehindNat(key) => (b'N', key),
         };
         if let Some(socket) = &self.0 {
             let to = std::net::SocketAddr::new(to, KEY_CHECK_PORT);
@@ -56,8 +60,8 @@ impl KeyChecks {
         }
     }
 
-    /// Waits for another agent to ask or confirm that a WireGuard key is installed. Returns the
-    /// sender's IP and the message. This method is cancel safe.
+    /// Waits for a message from another agent, and returns it with the sender's IP. This method is
+    /// cancel safe.
     pub(super) async fn receive(&self) -> (IpAddr, Message) {
         let Some(socket) = &self.0 else {
             return pending().await;
@@ -67,15 +71,14 @@ impl KeyChecks {
             let Ok((DATAGRAM_LEN, from)) = socket.recv_from(&mut datagram).await else {
                 continue;
             };
-            match datagram {
-                [b'?', key @ ..] => {
-                    return (from.ip().to_canonical(), Message::Question(PublicKey(key)));
-                }
-                [b'!', key @ ..] => {
-                    return (from.ip().to_canonical(), Message::Answer(PublicKey(key)));
-                }
-                _ => {}
-            }
+
+            let message = match datagram {
+                [b'?', key @ ..] => Message::Question(PublicKey(key)),
+                [b'!', key @ ..] => Message::Answer(PublicKey(key)),
+                [b'N', key @ ..] => Message::BehindNat(PublicKey(key)),
+                _ => continue,
+            };
+            return (from.ip().to_canonical(), message);
         }
     }
 }

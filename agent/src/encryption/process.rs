@@ -100,7 +100,10 @@ pub(super) fn send_or_kill(
         // Treat the process as hung only if a read request times out, because a request that updates
         // many peers can be slow. A hang during an update is still detected, because the next update
         // starts with a read.
-        if matches!(request, Request::Read | Request::ReadForwarder) {
+        if matches!(
+            request,
+            Request::Read | Request::ReadActive | Request::ReadForwarder
+        ) {
             let crash_log = CrashLog::new(folder);
             match &reply {
                 Ok(_) => crash_log.clear_hang(),

@@ -14,6 +14,17 @@ const PAUSE_FACTOR: u32 = 10;
 /// that repairs never take more than half of the time.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
+/// How often routes are audited for each thousand nodes, and the longest time between two audits.
+const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
+const MAX_AUDIT_INTERVAL: Duration = Duration::from_mins(10);
+
+/// Returns the time between two periodic audits of the routes to `node_count` nodes. An audit reads
+/// all routes, and only backs up the kernel's notifications, so a large mesh gets fewer of them.
+pub(crate) fn audit_interval(node_count: usize) -> Duration {
+    let thousands = u32::try_from(node_count.div_ceil(1000)).unwrap_or(u32::MAX);
+    (AUDIT_INTERVAL * thousands).clamp(AUDIT_INTERVAL, MAX_AUDIT_INTERVAL)
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct RepairSchedule {
     due: Option<Instant>,

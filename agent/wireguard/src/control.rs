@@ -39,6 +39,8 @@ pub enum Request {
     Change(Vec<PeerChange>),
     /// Lists the WireGuard device's peers. Replies to other requests do not include the peers.
     Read,
+    /// Lists only the peers that have keepalives or recent traffic. See [`Reply::has_idle_peers`].
+    ReadActive,
     /// Configures the forwarder. To start it, the request carries a non-blocking UDP socket.
     Forward(Box<ForwarderConfig>),
     /// Replaces the links that a drill has cut.
@@ -59,6 +61,9 @@ pub struct Reply {
     pub is_supervised: bool,
     /// The index of the TUN interface, or `None` if no WireGuard device is running.
     pub interface: Option<u32>,
+    /// Whether the process can have peers without keepalives, and knows [`Request::ReadActive`].
+    /// Version 0.1 does not.
+    pub has_idle_peers: bool,
     pub peers: Vec<DevicePeer>,
     /// The state of the forwarder, if the request concerns it and it is running.
     pub forwarder: Option<ForwarderStatus>,

@@ -16,6 +16,7 @@
 pub mod control;
 mod device;
 pub mod forwarder;
+mod idle_peers;
 mod key;
 mod link_keys;
 mod process;

@@ -16,7 +16,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 use crate::control::{self, Reply, Request, TIMEOUT};
-use crate::device::Device;
+use crate::device::{Device, Selection};
 use crate::forwarder::{ForwarderThread, Handover};
 
 /// How long the process waits for a request while it has nothing to do. After that, it exits
@@ -181,7 +181,7 @@ impl Parts {
     /// Waits until the device or the forwarder ends by itself, and removes it. This is cancel safe.
     async fn remove_next_to_end(&mut self) {
         tokio::select! {
-            Some(()) = async { self.device.as_mut()?.ended().await; Some(()) } => {
+            Some(()) = async { self.device.as_ref()?.ended().await; Some(()) } => {
                 info!("the WireGuard interface is gone");
                 self.device = None;
             }
@@ -207,6 +207,7 @@ impl Parts {
         reply.interface = self.device.as_ref().map(|device| device.interface);
         env!("CARGO_PKG_VERSION").clone_into(&mut reply.version);
         reply.is_supervised = args.supervised;
+        reply.has_idle_peers = true;
 
         // Write errors are ignored: an agent that has disconnected repeats its request.
         let fds: Vec<_> = outcome.iter().flatten().map(AsFd::as_fd).collect();
@@ -243,9 +244,12 @@ impl Parts {
                 self.device = Some(Device::start(tun, udp, interface, mtu, &key).await?);
                 info!(interface, mtu, "WireGuard runs in user space");
             }
-            (Request::SetKey(key), Some(device), _) => device.set_key(&key).await?,
-            (Request::Change(changes), Some(device), _) => device.change(&changes).await?,
-            (Request::Read, Some(device), _) => reply.peers = device.peers().await,
+            (Request::SetKey(key), Some(device), _) => device.set_key(key).await?,
+            (Request::Change(changes), Some(device), _) => device.change(changes).await?,
+            (Request::Read, Some(device), _) => reply.peers = device.peers(Selection::All).await?,
+            (Request::ReadActive, Some(device), _) => {
+                reply.peers = device.peers(Selection::Awake).await?;
+            }
 
             (Request::Forward(config), _, Some(forwarder)) => forwarder.configure(config).await,
             (Request::Forward(config), _, None) => {

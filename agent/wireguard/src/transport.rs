@@ -14,20 +14,23 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::UdpSocket;
 
+use crate::idle_peers::Gate;
 use crate::udp::{self, MAX_BATCH_BYTES, MAX_SEGMENTS, RECEIVE_BUFFER_BYTES};
 
 #[derive(Clone)]
 pub(crate) struct Tun {
     file: Arc<AsyncFd<OwnedFd>>,
     mtu: u16,
+    gate: Arc<Gate>,
 }
 
 impl Tun {
-    pub(crate) fn new(file: OwnedFd, mtu: u16) -> io::Result<Self> {
+    pub(crate) fn new(file: OwnedFd, mtu: u16, gate: Arc<Gate>) -> io::Result<Self> {
         #[expect(deprecated, reason = "a file stays open while it has an owner")]
         Ok(Self {
             file: Arc::new(AsyncFd::new(file)?),
             mtu,
+            gate,
         })
     }
 }
@@ -59,12 +62,16 @@ impl IpRecv for Tun {
                 break;
             };
             packet.truncate(len?);
-            packets.push(packet);
+            packets.extend(packet.try_into_ip().ok());
         }
+        drop(ready);
 
-        Ok(packets
-            .into_iter()
-            .filter_map(|packet| packet.try_into_ip().ok()))
+        let destinations: Vec<_> = packets
+            .iter()
+            .filter_map(|packet| packet.destination())
+            .collect();
+        self.gate.admit_outgoing(&destinations).await;
+        Ok(packets.into_iter())
     }
 
     fn mtu(&self) -> MtuWatcher {
@@ -74,12 +81,18 @@ impl IpRecv for Tun {
 
 /// The device's UDP socket. `gotatun` binds again after each key change, and gets this same socket.
 #[derive(Clone)]
-pub(crate) struct Udp(Arc<UdpSocket>);
+pub(crate) struct Udp {
+    socket: Arc<UdpSocket>,
+    gate: Arc<Gate>,
+}
 
 impl Udp {
-    pub(crate) fn new(socket: OwnedFd) -> io::Result<Self> {
+    pub(crate) fn new(socket: OwnedFd, gate: Arc<Gate>) -> io::Result<Self> {
         setsockopt(&socket, UdpGroSegment, &true)?;
-        Ok(Self(Arc::new(UdpSocket::from_std(socket.into())?)))
+        Ok(Self {
+            socket: Arc::new(UdpSocket::from_std(socket.into())?),
+            gate,
+        })
     }
 
     /// Sends packets as the segments of one datagram. All but the last must have the same size.
@@ -91,8 +104,8 @@ impl Udp {
         let size = u16::try_from(parts[0].len()).map_err(io::Error::other)?;
         let destination = packets[0].1;
 
-        let send = || udp::send(&*self.0, &parts, Some(size), None, destination);
-        self.0.async_io(Interest::WRITABLE, send).await
+        let send = || udp::send(&*self.socket, &parts, Some(size), None, destination);
+        self.socket.async_io(Interest::WRITABLE, send).await
     }
 }
 
@@ -109,7 +122,7 @@ impl UdpSend for Udp {
     type SendManyBuf = ();
 
     async fn send_to(&self, packet: Packet, destination: SocketAddr) -> io::Result<()> {
-        self.0.send_to(&packet, destination).await.map(drop)
+        self.socket.send_to(&packet, destination).await.map(drop)
     }
 
     fn max_number_of_packets_to_send(&self) -> usize {
@@ -133,7 +146,7 @@ impl UdpSend for Udp {
             // segments exceed the path MTU, because the kernel cannot fragment them.
             if batch.len() == 1 || self.send_segments(batch).await.is_err() {
                 for (packet, destination) in batch {
-                    let _ = self.0.send_to(packet, destination).await;
+                    let _ = self.socket.send_to(packet, destination).await;
                 }
             }
             rest = later;
@@ -178,9 +191,10 @@ impl UdpRecv for Udp {
         packets: &mut Vec<(Packet, SocketAddr)>,
     ) -> io::Result<()> {
         buffer.resize(RECEIVE_BUFFER_BYTES, 0);
+        let old_len = packets.len();
 
         let receive = || {
-            let batch = udp::receive(&*self.0, buffer)?;
+            let batch = udp::receive(&*self.socket, buffer)?;
             packets.extend(batch.datagrams().map(|datagram| {
                 let mut packet = pool.get();
                 packet.buf_mut().clear();
@@ -189,7 +203,10 @@ impl UdpRecv for Udp {
             }));
             Ok(())
         };
-        self.0.async_io(Interest::READABLE, receive).await
+        self.socket.async_io(Interest::READABLE, receive).await?;
+
+        self.gate.admit_incoming(&packets[old_len..]).await;
+        Ok(())
     }
 }
 

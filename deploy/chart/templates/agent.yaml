@@ -134,6 +134,9 @@ spec:
             - {name: LANDBRIDGE_AGENT_UPLINK, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             {{- end }}
             - {name: LANDBRIDGE_AGENT_KEY_LIFETIME, value: {{ quote .Values.encryption.keyLifetime }}}
+            {{- if .Values.encryption.keepAllSessions }}
+            - {name: LANDBRIDGE_AGENT_KEEP_ALL_SESSIONS, value: "true"}
+            {{- end }}
             - {name: LANDBRIDGE_AGENT_MAX_ROUND_TRIP, value: {{ quote .Values.maxRoundTrip }}}
             {{- with .Values.MTU }}
             - {name: LANDBRIDGE_AGENT_MTU, value: {{ quote . }}}

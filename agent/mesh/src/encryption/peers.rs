@@ -1,423 +1,138 @@
 //! Reconciles the peers of the WireGuard device with the desired configuration. It makes as few
 //! changes as possible, because every change can drop packets.
 //!
+//! - Every node is a peer of the device, so that traffic can start a session while the agent is
+//!   down. A session is *kept*, with keepalives, only if this node probes the other node, or if the
+//!   other node cannot start one because this node is behind NAT. In a small mesh, all are kept.
+//! - A reconciliation looks only at the nodes that have changed, or that have or need a session.
 //! - During a key rotation, a node's next key is configured as a peer without an allowed IP. The
 //!   node's address moves to that peer after its first handshake.
 //! - WireGuard retries a handshake only after 5 s, by which time connections have been closed.
 //!   Removing a peer and adding it again forces an immediate handshake. Simultaneous handshakes
 //!   from both sides fail, so the two sides use different timeouts.
 //! - Handshake attempts cycle through the node's endpoints. After that, WireGuard sends to the
-//!   endpoint from which it receives the node's packets.
+//!   endpoint from which it receives the node's packets. An idle peer gets the kind of endpoint that
+//!   works for the other nodes of its cluster.
 //! - A node that is reached through the forwarder has one fixed endpoint. Moving a session to the
 //!   forwarder or away from it needs a new handshake, or the packets that are still on the old path
 //!   would make WireGuard roam back.
+
+mod device_copy;
+mod key_owners;
+mod session;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use imbl::ordmap::DiffItem;
 use landbridge_kvstore_schema::{ClusterName, EncryptedPaths, NodeKeys, PublicKey};
-use serde::{Deserialize, Serialize};
 
-use super::{EncryptedNode, EncryptionPlan};
-use crate::{ForwardedRoutes, LinkHealth, NodeRef, Reachability};
+use self::device_copy::{DeviceCopy, Findings};
+pub use self::device_copy::{DevicePeer, PeerChange, PeerListing};
+use self::key_owners::{Evidence, KeyOwners};
+use self::session::{FAST_ATTEMPTS, PeerSetup, Purpose, Reconciliation, Session};
+use super::{EncryptedNode, EncryptedNodes, EncryptionPlan};
+use crate::{ForwardedRoutes, NodeRef, Reachability};
 
 /// The keepalive interval that keeps NAT mappings open. The value comes from the WireGuard
 /// documentation.
 pub const KEEPALIVE_SECONDS: u16 = 25;
-/// A session ends after this time (WireGuard paper, section 6.1: Reject-After-Time).
-const SESSION_LIFETIME: Duration = Duration::from_mins(3);
-/// The initial handshake timeout on the side of a WireGuard session that has the lower public key.
-/// It doubles with each attempt, up to [`MAX_DELAY`].
-const LOWER_KEY_DELAY: Duration = Duration::from_millis(400);
-/// The initial handshake timeout on the side of a WireGuard session that has the higher public key.
-const HIGHER_KEY_DELAY: Duration = Duration::from_millis(700);
-const MAX_DELAY: Duration = Duration::from_secs(6);
-/// How many retries force a handshake by removing the WireGuard peer and adding it again. Later
-/// retries wait for WireGuard to repeat the handshake by itself.
-const FAST_ATTEMPTS: u32 = 4;
-/// The maximum number of WireGuard peers that one reconciliation removes and adds again to force a
-/// handshake. Removing a peer takes milliseconds.
-const MAX_RESTARTS: usize = 32;
-/// The tolerance for comparing handshake times, which WireGuard devices report only approximately.
-const CLOCK_TOLERANCE: Duration = Duration::from_millis(300);
+/// How long handshakes are retried for traffic that has found no session.
+const WAITING_TIME: Duration = Duration::from_secs(30);
+/// How long this node keeps its sessions with a whole cluster after it was last told that it is
+/// behind NAT.
+const NAT_MEMORY: Duration = Duration::from_mins(10);
+/// The pause between two messages that tell a node that it is behind NAT. It starts short, in case
+/// the first message is lost.
+const MIN_NAT_WARNING_PAUSE: Duration = Duration::from_secs(2);
+const MAX_NAT_WARNING_PAUSE: Duration = Duration::from_mins(2);
+/// The maximum number of sessions with nodes that are not probed that one reconciliation starts.
+/// More handshakes at once would delay the health probes.
+const MAX_STARTS: usize = 64;
+/// The pause before the next reconciliation if [`MAX_STARTS`] was reached.
+const START_INTERVAL: Duration = Duration::from_millis(100);
 /// The maximum number of nodes or problems that a report lists.
 const MAX_REPORTED: usize = 3;
 
-/// The state of a peer, as read from the WireGuard device.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub struct DevicePeer {
-    pub key: PublicKey,
-    /// The only address in the WireGuard peer's list of allowed IPs.
-    pub address: Option<IpAddr>,
-    pub endpoint: Option<SocketAddr>,
-    pub handshake_age: Option<Duration>,
+/// The desired state of the WireGuard peers.
+#[derive(Clone, Copy)]
+pub struct PeerInputs<'a> {
+    pub this_node: &'a NodeRef,
+    pub own_keys: NodeKeys,
+    pub plan: &'a EncryptionPlan,
+    /// The nodes that this node probes, or `None` if the agent has just started and does not know.
+    pub probed_nodes: Option<&'a BTreeSet<NodeRef>>,
+    /// Whether to keep sessions with all nodes, also in a large mesh.
+    pub keeps_all_sessions: bool,
+    pub forwarded_routes: &'a ForwardedRoutes,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase")]
-pub enum PeerChange {
-    /// Adds or updates a WireGuard peer. `address` becomes its allowed IP, and is removed from any
-    /// other peer. If `endpoint` is `None`, the peer keeps its current endpoint.
-    Set {
-        key: PublicKey,
-        address: Option<IpAddr>,
-        endpoint: Option<SocketAddr>,
-    },
-    /// Starts a handshake, unless the peer already has a session or a handshake is in progress.
-    Handshake(PublicKey),
-    Remove(PublicKey),
+impl PeerInputs<'_> {
+    fn is_sampled(&self, cluster: &ClusterName) -> bool {
+        let own_cluster = &self.this_node.cluster;
+        self.plan.sampling.applies_to(cluster, own_cluster)
+    }
 }
 
 /// The state of the WireGuard peers that cannot be read back from the device.
 #[derive(Clone, Debug, Default)]
 pub struct Peers {
-    nodes: BTreeMap<NodeRef, Session>,
-    /// The node that owns each public key that is configured on the WireGuard device.
-    owners: BTreeMap<PublicKey, NodeRef>,
+    /// The nodes in the plan of the last reconciliation.
+    nodes: EncryptedNodes,
+    device: DeviceCopy,
+    keys: KeyOwners,
+    sessions: Sessions,
+    key_change: Option<KeyChange>,
+}
+
+/// The state of the nodes with which this node has or needs a session.
+#[derive(Clone, Debug, Default)]
+struct Sessions {
+    by_node: BTreeMap<NodeRef, Session>,
     /// The UDP endpoint of the last WireGuard session with each node, keyed by node IP. For a node
     /// behind NAT, it is the only endpoint that works.
     learned: BTreeMap<IpAddr, SocketAddr>,
-    key_change: Option<KeyChange>,
-    problems: BTreeSet<String>,
+    /// For each cluster, the position in [`EncryptedNode::endpoints`] that works for most nodes.
+    preferred_endpoints: BTreeMap<ClusterName, usize>,
+    /// The clusters that see this node behind NAT, each with the time until which that is assumed.
+    behind_nat: BTreeMap<ClusterName, Instant>,
+    /// The clusters with all of whose nodes a session is kept.
+    kept_clusters: BTreeSet<ClusterName>,
+    /// The nodes whose sessions should be kept, but have to wait because of [`MAX_STARTS`].
+    postponed: BTreeSet<NodeRef>,
+    postponed_at: Option<Instant>,
+    /// Whether the last reconciliation knew which nodes are probed.
+    knows_probed_nodes: bool,
 }
 
-/// Tracks the latest change of this node's WireGuard private key, after which every peer needs a
+/// Tracks the latest change of this node's WireGuard private key, after which every session needs a
 /// new handshake.
 #[derive(Clone, Copy, Debug)]
 struct KeyChange {
     changed_at: Instant,
-    /// Whether handshakes with all peers have been started since this node's private key changed.
+    /// Whether these handshakes have been started.
     has_started_handshakes: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Session {
-    /// The time of the last handshake, or the time when the node was added to the desired WireGuard
-    /// configuration if there has been no handshake yet.
-    last_handshake: Instant,
-    is_valid: bool,
-    attempt: Option<Attempt>,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Attempt {
-    number: u32,
-    endpoint: SocketAddr,
-    deadline: Instant,
-}
-
-impl Attempt {
-    /// Starts a WireGuard handshake attempt, whose timeout grows exponentially with the `number` of
-    /// earlier attempts.
-    fn start(now: Instant, first_delay: Duration, number: u32, endpoint: SocketAddr) -> Self {
-        let delay = first_delay * (1 << number.min(FAST_ATTEMPTS));
-        Self {
-            number,
-            endpoint,
-            deadline: now + delay.min(MAX_DELAY),
-        }
-    }
-}
-
-impl Session {
-    /// Whether WireGuard has switched away from the UDP endpoint that the current handshake attempt
-    /// chose. It does so when the peer's packets arrive from another address.
-    fn has_roamed(&self, device_endpoint: Option<SocketAddr>) -> bool {
-        self.attempt
-            .is_some_and(|attempt| Some(attempt.endpoint) != device_endpoint)
-    }
-}
-
-/// How the WireGuard device should try to reach one node.
+/// One node as a reconciliation sees it.
 #[derive(Clone, Copy)]
-struct PeerSetup {
-    endpoint: SocketAddr,
-    /// Whether to force a handshake by removing the node's WireGuard peers and adding them again.
-    must_restart: bool,
+struct Peer<'a> {
+    name: &'a NodeRef,
+    node: &'a EncryptedNode,
+    /// `None` if the node has no usable key.
+    keys: Option<NodeKeys>,
+    is_kept: bool,
+    /// Whether the device has tried to send to the node since the previous reconciliation.
+    is_addressed: bool,
 }
-
-/// The inputs and the accumulated device changes of one reconciliation of the WireGuard peers.
-struct Reconciliation<'a> {
-    now: Instant,
-    /// The public key that this node currently uses.
-    local_key: PublicKey,
-    /// When this node's private key last changed.
-    key_changed_at: Option<Instant>,
-    /// Whether this node's private key has changed since the previous reconciliation.
-    has_new_key: bool,
-    device_peers: &'a DevicePeers<'a>,
-    forwarded_routes: &'a ForwardedRoutes,
-    /// The number of nodes with which this reconciliation has forced a handshake, by removing their
-    /// WireGuard peers and adding them again.
-    restarts: usize,
-    changes: Vec<PeerChange>,
-}
-
-impl Reconciliation<'_> {
-    /// Returns the endpoint that the WireGuard device currently uses for a public key.
-    fn device_endpoint(&self, key: PublicKey) -> Option<SocketAddr> {
-        self.device_peers.get(&key)?.endpoint
-    }
-
-    /// Returns how to move the session with a node to the forwarder or away from it, or `None` if
-    /// the session already takes the right path.
-    fn change_path(
-        &mut self,
-        name: &NodeRef,
-        node: &EncryptedNode,
-        key: PublicKey,
-    ) -> Option<PeerSetup> {
-        let current = self.device_endpoint(key)?;
-        let is_forwarded = current.ip().is_loopback();
-
-        let endpoint = match node.forwarder_endpoint() {
-            Some(endpoint) if endpoint != current => endpoint,
-            None if is_forwarded => candidate(node, None, 0),
-            _ => return None,
-        };
-        let keep_session = |endpoint| PeerSetup {
-            endpoint,
-            must_restart: false,
-        };
-
-        // A border node has named the wrong source, or the node has got another number.
-        if is_forwarded && endpoint.ip().is_loopback() {
-            return Some(keep_session(endpoint));
-        }
-
-        // A direct session carries the traffic until the forwarder can.
-        let handshake_age = self.device_peers[&key].handshake_age;
-        let has_session = handshake_age.is_some_and(|age| age < SESSION_LIFETIME);
-        let is_forwarder_ready = self.forwarded_routes.cost(name).health == LinkHealth::Good;
-        let must_wait = !is_forwarded && has_session && !is_forwarder_ready;
-        if must_wait || self.restarts == MAX_RESTARTS {
-            return Some(keep_session(current));
-        }
-
-        self.restarts += 1;
-        Some(PeerSetup {
-            endpoint,
-            must_restart: true,
-        })
-    }
-
-    /// Updates a WireGuard session from the last handshake that the device reports. A session is
-    /// valid if its handshake is recent and happened after this node's last key change.
-    fn refresh_session(&self, session: &mut Session, key: PublicKey) {
-        let age = self
-            .device_peers
-            .get(&key)
-            .and_then(|peer| peer.handshake_age);
-        let max_age = self.key_changed_at.map_or(Duration::MAX, |changed_at| {
-            self.now - changed_at + CLOCK_TOLERANCE
-        });
-
-        session.is_valid =
-            !self.has_new_key && age.is_some_and(|age| age < max_age.min(SESSION_LIFETIME));
-        session.last_handshake = age
-            .and_then(|age| self.now.checked_sub(age))
-            .unwrap_or(session.last_handshake);
-    }
-
-    /// Starts, retries or ends the handshake attempts with a node, and returns how the device
-    /// should try to reach the node. `learned_endpoint` is the endpoint that worked last.
-    fn advance_handshake(
-        &mut self,
-        session: &mut Session,
-        node: &EncryptedNode,
-        key: PublicKey,
-        learned_endpoint: Option<SocketAddr>,
-    ) -> PeerSetup {
-        let device_endpoint = self.device_endpoint(key);
-        let mut setup = PeerSetup {
-            endpoint: device_endpoint.unwrap_or(candidate(node, learned_endpoint, 0)),
-            must_restart: false,
-        };
-        if session.is_valid {
-            session.attempt = None;
-            return setup;
-        }
-
-        // Start the handshake attempts over if the node's key is not on the WireGuard device.
-        let running_attempt = if self.device_peers.contains_key(&key) {
-            session.attempt
-        } else {
-            None
-        };
-        let attempt_number = match running_attempt {
-            None => 0,
-            // The peer's handshake has arrived from another endpoint. Restart the timeout, so that
-            // the handshake can finish.
-            Some(attempt) if session.has_roamed(device_endpoint) => attempt.number,
-            // The handshake has timed out, so try the node's next endpoint.
-            Some(attempt) if attempt.deadline <= self.now && self.restarts < MAX_RESTARTS => {
-                setup.endpoint = candidate(node, learned_endpoint, attempt.number + 1);
-                // The first few retries force a handshake by removing and adding the peer. That is
-                // slow, so `restarts` limits how often one reconciliation does it.
-                if attempt.number < FAST_ATTEMPTS {
-                    setup.must_restart = true;
-                    self.restarts += 1;
-                }
-                attempt.number + 1
-            }
-            // The handshake has not timed out yet, or this reconciliation has reached its limit of
-            // forced handshakes.
-            Some(_) => return setup,
-        };
-
-        session.attempt = Some(self.start_attempt(key, attempt_number, setup.endpoint));
-        setup
-    }
-
-    fn start_attempt(&self, key: PublicKey, number: u32, endpoint: SocketAddr) -> Attempt {
-        // Simultaneous handshakes from both sides fail, so each side uses a different timeout.
-        let first_delay = if self.local_key > key {
-            HIGHER_KEY_DELAY
-        } else {
-            LOWER_KEY_DELAY
-        };
-        Attempt::start(self.now, first_delay, number, endpoint)
-    }
-
-    /// Queues the device changes for one node. Each of the node's keys is a separate WireGuard
-    /// peer, but only the current key has the node IP as its allowed IP.
-    fn configure_peers(&mut self, node: &EncryptedNode, keys: NodeKeys, setup: PeerSetup) {
-        let has_new_endpoint = self.device_endpoint(keys.current) != Some(setup.endpoint);
-
-        for (key, address) in keys.all().zip([Some(node.underlay), None]) {
-            let mut peer = self.device_peers.get(&key);
-            if setup.must_restart && peer.is_some() {
-                self.changes.push(PeerChange::Remove(key));
-                peer = None;
-            }
-
-            // During a key rotation, a node has one WireGuard peer for its current key and one for
-            // its next key. Do not overwrite the endpoint of the second peer, because the node may
-            // have just used its next key from another endpoint, and be about to switch to that
-            // key.
-            let is_current_key = address.is_some();
-            let needs_endpoint = peer.is_none() || (is_current_key && has_new_endpoint);
-            if needs_endpoint || peer.is_some_and(|peer| peer.address != address) {
-                self.changes.push(PeerChange::Set {
-                    key,
-                    address,
-                    endpoint: needs_endpoint.then_some(setup.endpoint),
-                });
-            }
-            if peer.is_none() || self.has_new_key {
-                self.changes.push(PeerChange::Handshake(key));
-            }
-        }
-    }
-}
-
-/// Decides which node owns a WireGuard public key that several nodes have published.
-struct KeyClaims<'a> {
-    this_node: &'a NodeRef,
-    plan: &'a EncryptionPlan,
-    /// The nodes that have published each public key.
-    claimants: BTreeMap<PublicKey, BTreeSet<&'a NodeRef>>,
-    /// The node that owned each public key after the previous reconciliation.
-    previous_owners: &'a BTreeMap<PublicKey, NodeRef>,
-    /// The public keys that are configured on the WireGuard device, keyed by allowed IP.
-    device_keys: BTreeMap<IpAddr, PublicKey>,
-}
-
-impl<'a> KeyClaims<'a> {
-    fn new(
-        this_node: &'a NodeRef,
-        own_keys: NodeKeys,
-        plan: &'a EncryptionPlan,
-        previous_owners: &'a BTreeMap<PublicKey, NodeRef>,
-        device_peers: &DevicePeers<'_>,
-    ) -> Self {
-        let mut claimants: BTreeMap<PublicKey, BTreeSet<&NodeRef>> = own_keys
-            .all()
-            .map(|key| (key, [this_node].into()))
-            .collect();
-        for (name, node) in &plan.nodes {
-            for key in node.keys.into_iter().flat_map(NodeKeys::all) {
-                claimants.entry(key).or_default().insert(name);
-            }
-        }
-
-        let device_keys = device_peers
-            .values()
-            .filter_map(|peer| Some((peer.address?, peer.key)))
-            .collect();
-        Self {
-            this_node,
-            plan,
-            claimants,
-            previous_owners,
-            device_keys,
-        }
-    }
-
-    /// Whether the WireGuard device already uses `key` for the node `name`.
-    fn holds(&self, name: &NodeRef, key: PublicKey) -> bool {
-        match self.previous_owners.get(&key) {
-            Some(owner) => owner == name,
-            None => self
-                .plan
-                .nodes
-                .get(name)
-                .is_some_and(|node| self.device_keys.get(&node.underlay) == Some(&key)),
-        }
-    }
-
-    /// Returns the node that may use a public key. Another cluster must not be able to disconnect a
-    /// node by copying its key, so a contested key goes to its current holder, or else to the only
-    /// claimant in the local cluster.
-    fn owner(&self, key: PublicKey) -> Option<&'a NodeRef> {
-        let claimants = self.claimants.get(&key)?;
-        let (local_claimants, remote_claimants): (Vec<&NodeRef>, Vec<&NodeRef>) = claimants
-            .iter()
-            .copied()
-            .partition(|name| name.cluster == self.this_node.cluster);
-        let holder = claimants
-            .get(self.this_node)
-            .or_else(|| claimants.iter().find(|name| self.holds(name, key)));
-
-        match (holder, &local_claimants[..], &remote_claimants[..]) {
-            (Some(owner), ..) | (_, [owner], _) | (_, [], [owner]) => Some(*owner),
-            _ => None,
-        }
-    }
-
-    /// Returns another node whose claim prevents the node `name` from using its published `key`.
-    fn rival(&self, name: &NodeRef, key: PublicKey) -> Option<&'a NodeRef> {
-        self.owner(key)
-            .or_else(|| {
-                self.claimants[&key]
-                    .iter()
-                    .copied()
-                    .find(|other| *other != name)
-            })
-            .filter(|other| *other != name)
-    }
-
-    /// Looks up a node's public key in the local WireGuard device. This is needed after a store
-    /// rebuild, until the node has published its key again.
-    ///
-    /// Returns `None` if another node has published the same key, because WireGuard identifies each
-    /// peer by its key.
-    fn unpublished_key(&self, name: &NodeRef, node: &EncryptedNode) -> Option<PublicKey> {
-        let key = *self.device_keys.get(&node.underlay)?;
-        (self.holds(name, key) && !self.claimants.contains_key(&key)).then_some(key)
-    }
-}
-
-type DevicePeers<'a> = BTreeMap<PublicKey, &'a DevicePeer>;
 
 /// When the next WireGuard handshake retry is due, across all nodes that have no session.
 #[derive(Clone, Copy, Debug)]
 pub struct NextAttempt {
     pub due_at: Instant,
-    /// Whether a WireGuard handshake is still in its first few attempts, and so may complete at any
-    /// moment.
+    /// Whether a handshake for a kept session is still in its first few attempts, and so may
+    /// complete at any moment.
     pub expects_handshake: bool,
 }
 
@@ -426,230 +141,300 @@ impl Peers {
     /// agent process learned.
     pub fn new(learned: BTreeMap<IpAddr, SocketAddr>) -> Self {
         Self {
-            learned,
+            sessions: Sessions {
+                learned,
+                ..Sessions::default()
+            },
             ..Self::default()
         }
     }
 
     pub const fn learned(&self) -> &BTreeMap<IpAddr, SocketAddr> {
-        &self.learned
+        &self.sessions.learned
     }
 
-    /// Records that the device is new or has a new private key, which ends all sessions.
+    /// Returns the number of nodes in the plan of the last reconciliation.
+    pub fn node_count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// Returns the number of nodes with which this node has or needs a session.
+    pub fn session_count(&self) -> usize {
+        self.sessions.by_node.len()
+    }
+
+    /// Records that the device has a new private key, which ends all sessions.
     pub fn restart(&mut self, now: Instant) {
         self.key_change = Some(KeyChange {
             changed_at: now,
             has_started_handshakes: false,
         });
-        self.nodes
-            .values_mut()
-            .for_each(|session| session.attempt = None);
+        for session in self.sessions.by_node.values_mut() {
+            session.attempt = None;
+        }
     }
 
-    /// Reconciles the WireGuard device: returns the changes that turn its `actual` peers into the
-    /// peers in `plan`, and that retry overdue handshakes. `own_keys` are this node's public keys.
+    /// Records that a node of `cluster` gets this node's packets from an address that this node has
+    /// not published. The nodes there cannot start sessions, so this node keeps them all.
+    /// Returns whether that is news.
+    pub fn note_behind_nat(&mut self, now: Instant, cluster: ClusterName) -> bool {
+        let previous = self.sessions.behind_nat.insert(cluster, now + NAT_MEMORY);
+        previous.is_none()
+    }
+
+    /// Reconciles the WireGuard device: returns the changes that turn its peers into the desired
+    /// ones, and that retry overdue handshakes.
+    ///
+    /// The first listing must have all peers, and so must the next one after changes have failed.
     pub fn step(
         &mut self,
         now: Instant,
-        this_node: &NodeRef,
-        own_keys: NodeKeys,
-        plan: &EncryptionPlan,
-        actual: &[DevicePeer],
-        forwarded_routes: &ForwardedRoutes,
+        inputs: &PeerInputs<'_>,
+        listing: &PeerListing,
     ) -> Vec<PeerChange> {
-        let actual: DevicePeers<'_> = actual.iter().map(|peer| (peer.key, peer)).collect();
-        let keys = self.accepted_keys(this_node, own_keys, plan, &actual);
-        self.nodes.retain(|name, _| plan.nodes.contains_key(name));
+        let is_first_step = self.nodes.is_empty();
+        let findings = self.device.update(listing);
+        let mut scope = self.follow_plan(inputs.plan);
+        scope.extend(self.active_nodes(inputs, &findings));
 
-        // After this node's private key has changed, start a handshake with every peer, but only
-        // in the first reconciliation.
-        let has_new_key = self
-            .key_change
-            .is_some_and(|change| !change.has_started_handshakes);
-        if let Some(change) = &mut self.key_change {
-            change.has_started_handshakes = true;
-        }
-
-        let mut reconciliation = Reconciliation {
-            now,
-            local_key: own_keys.current,
-            key_changed_at: self.key_change.map(|change| change.changed_at),
-            has_new_key,
-            device_peers: &actual,
-            forwarded_routes,
-            restarts: 0,
-            changes: Vec::new(),
+        let evidence = Evidence {
+            this_node: inputs.this_node,
+            own_keys: inputs.own_keys,
+            nodes: &self.nodes,
+            device: &self.device,
+            ownerless_keys: self.ownerless_keys(&findings),
         };
-        for (name, node) in &plan.nodes {
-            self.reconcile_node(&mut reconciliation, name, node, keys.get(name).copied());
-        }
+        let previous_keys = self.keys.decide(&scope, &evidence);
 
-        // Remember which node owns each key, and forget the endpoints of nodes that are gone.
-        self.owners = keys
-            .iter()
-            .flat_map(|(name, keys)| keys.all().map(|key| (key, (*name).clone())))
-            .collect();
-        let addresses: BTreeSet<IpAddr> = plan.nodes.values().map(|node| node.underlay).collect();
-        self.learned
-            .retain(|address, _| addresses.contains(address));
+        if is_first_step {
+            self.take_over_kept_clusters(now, inputs);
+        }
+        let switched_clusters = self.sessions.update_kept_clusters(now, inputs);
+        scope.extend(nodes_of(&self.nodes, &switched_clusters).cloned());
+
+        let mut changes = self.reconcile_nodes(now, inputs, &scope, &findings);
 
         // Remove WireGuard peers last, so that a node IP that moves to a new key stays reachable.
-        let unwanted = actual.keys().filter(|key| !self.owners.contains_key(key));
-        reconciliation
-            .changes
-            .into_iter()
-            .chain(unwanted.copied().map(PeerChange::Remove))
-            .collect()
+        for key in previous_keys.into_iter().chain(findings.noteworthy) {
+            if self.keys.owner(key).is_none() && self.device.get(key).is_some() {
+                self.device.apply(PeerChange::Remove(key));
+                changes.push(PeerChange::Remove(key));
+            }
+        }
+        changes
     }
 
-    /// Updates the WireGuard session with one node, and queues the device changes that the node
-    /// needs. `keys` is `None` if the node has no usable key.
-    fn reconcile_node(
-        &mut self,
-        reconciliation: &mut Reconciliation<'_>,
-        name: &NodeRef,
-        node: &EncryptedNode,
-        keys: Option<NodeKeys>,
-    ) {
-        let session = self.nodes.entry(name.clone()).or_insert(Session {
-            last_handshake: reconciliation.now,
-            is_valid: false,
-            attempt: None,
-        });
-        let Some(keys) = keys else {
-            session.is_valid = false;
-            session.attempt = None;
-            return;
-        };
-        reconciliation.refresh_session(session, keys.current);
+    /// Takes over the nodes of a new plan. Returns the nodes that have changed, and those whose
+    /// keys they claim.
+    fn follow_plan(&mut self, plan: &EncryptionPlan) -> BTreeSet<NodeRef> {
+        let previous_nodes = std::mem::replace(&mut self.nodes, plan.nodes.clone());
+        let learned = &mut self.sessions.learned;
 
-        if let Some(setup) = reconciliation.change_path(name, node, keys.current) {
-            self.learned.remove(&node.underlay);
-            session.is_valid = false;
-            session.attempt = setup
-                .must_restart
-                .then(|| reconciliation.start_attempt(keys.current, 0, setup.endpoint));
-            reconciliation.configure_peers(node, keys, setup);
-            return;
-        }
-
-        // Remember the endpoint from which the node was heard, so that later handshakes try it
-        // first.
-        let device_endpoint = reconciliation.device_endpoint(keys.current);
-        if node.forwarder_endpoint().is_some() {
-            self.learned.remove(&node.underlay);
-        } else if (session.is_valid || session.has_roamed(device_endpoint))
-            && let Some(endpoint) = device_endpoint
-        {
-            self.learned.insert(node.underlay, endpoint);
-        }
-
-        let learned_endpoint = self.learned.get(&node.underlay).copied();
-        let setup = reconciliation.advance_handshake(session, node, keys.current, learned_endpoint);
-        reconciliation.configure_peers(node, keys, setup);
-    }
-
-    /// Returns the WireGuard keys that each node may use, and records a problem for each key that
-    /// is refused because another node claims it. In the result, `current` is the key in use, even
-    /// if the node record still lists that key as `next`.
-    fn accepted_keys<'a>(
-        &mut self,
-        this_node: &NodeRef,
-        own_keys: NodeKeys,
-        plan: &'a EncryptionPlan,
-        actual: &DevicePeers<'_>,
-    ) -> BTreeMap<&'a NodeRef, NodeKeys> {
-        let claims = KeyClaims::new(this_node, own_keys, plan, &self.owners, actual);
-
-        let mut accepted = BTreeMap::new();
-        let mut problems = BTreeSet::new();
-        for (name, node) in &plan.nodes {
-            let Some(keys) = node.keys else {
-                // Node records briefly lack their WireGuard keys after the store is rebuilt, so
-                // keep using the key that the device already has for this node.
-                if let Some(key) = claims.unpublished_key(name, node) {
-                    accepted.insert(
-                        name,
-                        NodeKeys {
-                            current: key,
-                            next: None,
-                        },
-                    );
-                }
-                continue;
+        let mut changed_nodes = BTreeSet::new();
+        for item in previous_nodes.diff(&plan.nodes) {
+            let (name, old, new) = match item {
+                DiffItem::Add(name, new) => (name, None, Some(new)),
+                DiffItem::Update { old, new } => (new.0, Some(old.1), Some(new.1)),
+                DiffItem::Remove(name, old) => (name, Some(old), None),
             };
+            let old_keys = old.and_then(|node| node.keys);
+            let new_keys = new.and_then(|node| node.keys);
 
-            let mut accept_key = |key: PublicKey| {
-                let Some(other) = claims.rival(name, key) else {
-                    return Some(key);
-                };
-                problems.insert(format!(
-                    "the key of node {name} is refused, because node {other} also claims it: replace it with clusterctl rotate-keys"
-                ));
-                None
-            };
-            let current = accept_key(keys.current);
-            let next = keys
-                .next
-                .filter(|next| *next != keys.current)
-                .and_then(accept_key);
+            self.keys.change_claims(name, old_keys, new_keys);
+            let claimed_keys = new_keys.into_iter().flat_map(NodeKeys::all);
+            changed_nodes.extend(claimed_keys.filter_map(|key| self.keys.owner(key)).cloned());
+            changed_nodes.insert(name.clone());
 
-            // During a key rotation, switch to the node's next key once the node has started to use
-            // it, or if another node claims its current key.
-            let is_used = |key: &PublicKey| {
-                actual
-                    .get(key)
-                    .is_some_and(|peer| peer.address.is_some() || peer.handshake_age.is_some())
-            };
-            if let Some(next) = next
-                && (current.is_none() || is_used(&next))
+            if let Some(old) = old
+                && new.is_none_or(|new| new.underlay != old.underlay)
             {
-                accepted.insert(
-                    name,
-                    NodeKeys {
-                        current: next,
-                        next: None,
-                    },
-                );
-            } else if let Some(current) = current {
-                accepted.insert(name, NodeKeys { current, next });
+                learned.remove(&old.underlay);
             }
         }
 
-        self.problems = problems;
-        accepted
+        // Nodes may have left while no agent was running.
+        if previous_nodes.is_empty() && !learned.is_empty() {
+            let addresses: BTreeSet<IpAddr> = plan.nodes.values().map(|it| it.underlay).collect();
+            learned.retain(|address, _| addresses.contains(address));
+        }
+        changed_nodes
     }
 
-    /// Whether the WireGuard device accepts the given key of a node, as of the last reconciliation.
-    pub fn knows(&self, node: &NodeRef, key: PublicKey) -> bool {
-        self.owners.get(&key) == Some(node)
+    /// Returns the nodes that need attention even if their records are unchanged.
+    fn active_nodes(&self, inputs: &PeerInputs<'_>, findings: &Findings) -> BTreeSet<NodeRef> {
+        let device_keys = findings.noteworthy.iter().chain(&findings.addressed);
+        let keys = device_keys.copied().chain(inputs.own_keys.all());
+        let owners = keys.filter_map(|key| self.keys.owner(key));
+
+        owners
+            .chain(self.sessions.by_node.keys())
+            .chain(&self.sessions.postponed)
+            .chain(self.keys.refusals().keys())
+            .chain(inputs.probed_nodes.into_iter().flatten())
+            .cloned()
+            .collect()
     }
 
-    /// Returns when the next handshake retry is due, or `None` if all nodes have a WireGuard
-    /// session.
+    /// Returns the peers that an earlier agent has configured, by allowed IP.
+    fn ownerless_keys(&self, findings: &Findings) -> BTreeMap<IpAddr, PublicKey> {
+        let keys = findings.noteworthy.iter().copied();
+        keys.filter(|key| self.keys.owner(*key).is_none())
+            .filter_map(|key| Some((self.device.get(key)?.address?, key)))
+            .collect()
+    }
+
+    /// Assumes that this node is behind NAT for each cluster with all of whose nodes the previous
+    /// agent has kept sessions. The assumption expires unless those nodes confirm it.
+    fn take_over_kept_clusters(&mut self, now: Instant, inputs: &PeerInputs<'_>) {
+        let mut are_all_kept: BTreeMap<&ClusterName, bool> = BTreeMap::new();
+        for name in self.nodes.keys() {
+            let keys = self.keys.keys_of(name);
+            if let Some(peer) = keys.and_then(|keys| self.device.get(keys.current)) {
+                *are_all_kept.entry(&name.cluster).or_insert(true) &= peer.has_keepalive;
+            }
+        }
+
+        for (cluster, is_kept) in are_all_kept {
+            if is_kept && inputs.is_sampled(cluster) {
+                let behind_nat = &mut self.sessions.behind_nat;
+                behind_nat.insert(cluster.clone(), now + NAT_MEMORY);
+            }
+        }
+    }
+
+    /// Updates the sessions with the nodes in `scope`, and returns the device changes for them.
+    fn reconcile_nodes(
+        &mut self,
+        now: Instant,
+        inputs: &PeerInputs<'_>,
+        scope: &BTreeSet<NodeRef>,
+        findings: &Findings,
+    ) -> Vec<PeerChange> {
+        let has_new_key = self
+            .key_change
+            .as_mut()
+            .is_some_and(|change| !std::mem::replace(&mut change.has_started_handshakes, true));
+        let mut reconciliation = Reconciliation {
+            now,
+            local_key: inputs.own_keys.current,
+            key_changed_at: self.key_change.map(|change| change.changed_at),
+            has_new_key,
+            device: &mut self.device,
+            forwarded_routes: inputs.forwarded_routes,
+            restarts: 0,
+            changes: Vec::new(),
+        };
+
+        let sessions = &mut self.sessions;
+        sessions.postponed.clear();
+        let mut starts_left = MAX_STARTS;
+        for name in scope {
+            let Some(node) = self.nodes.get(name) else {
+                sessions.by_node.remove(name);
+                continue;
+            };
+
+            let keys = self.keys.keys_of(name);
+            let device_peer = keys.and_then(|keys| reconciliation.device.get(keys.current));
+            let peer = Peer {
+                name,
+                node,
+                keys,
+                is_kept: sessions.should_keep(name, device_peer, inputs, &mut starts_left),
+                is_addressed: keys.is_some_and(|keys| findings.addressed.contains(&keys.current)),
+            };
+            sessions.reconcile_node(&mut reconciliation, peer);
+        }
+        sessions.postponed_at = (!sessions.postponed.is_empty()).then_some(now);
+        sessions.knows_probed_nodes = inputs.probed_nodes.is_some();
+
+        let clusters = sessions.update_preferred_endpoints(&self.nodes);
+        for name in nodes_of(&self.nodes, &clusters) {
+            if !sessions.by_node.contains_key(name)
+                && let Some(keys) = self.keys.keys_of(name)
+            {
+                let node = &self.nodes[name];
+                let setup = PeerSetup::at(sessions.idle_endpoint(name, node, None));
+                reconciliation.configure_peers(node, keys, setup, false);
+            }
+        }
+        reconciliation.changes
+    }
+
+    /// Returns the node that may use a key, as of the last reconciliation.
+    pub fn owner(&self, key: PublicKey) -> Option<&NodeRef> {
+        self.keys.owner(key)
+    }
+
+    /// Returns the nodes that would lose traffic if this node switched to a key that they lack.
+    /// Returns `None` if that is not known yet.
+    pub fn nodes_in_use(&self) -> Option<impl Iterator<Item = &NodeRef>> {
+        let sessions = self.sessions.by_node.iter();
+        let in_use =
+            sessions.filter(|(_, session)| session.is_valid || session.purpose == Purpose::Kept);
+
+        let nodes = in_use.map(|(name, _)| name);
+        self.sessions.knows_probed_nodes.then_some(nodes)
+    }
+
+    /// Returns the nodes that should be told now that they are behind NAT, because their packets
+    /// come from an endpoint that they have not published.
+    pub fn take_nat_warnings(&mut self, now: Instant) -> Vec<&EncryptedNode> {
+        let mut nodes = Vec::new();
+        for (name, session) in &mut self.sessions.by_node {
+            let node = &self.nodes[name];
+            let endpoint = self.sessions.learned.get(&node.underlay);
+            if !session.is_valid || endpoint.is_none_or(|it| node.endpoints.contains(it)) {
+                continue;
+            }
+
+            let pause = match session.next_nat_warning {
+                None => MIN_NAT_WARNING_PAUSE,
+                Some((due_at, pause)) if due_at <= now => MAX_NAT_WARNING_PAUSE.min(pause * 2),
+                Some(_) => continue,
+            };
+            session.next_nat_warning = Some((now + pause, pause));
+            nodes.push(node);
+        }
+        nodes
+    }
+
+    /// Returns when the next handshake is due, or `None` if all needed sessions exist.
     pub fn next_attempt(&self) -> Option<NextAttempt> {
-        let attempts = || self.nodes.values().filter_map(|session| session.attempt);
-        let deadline = attempts().map(|attempt| attempt.deadline).min()?;
+        let sessions = || self.sessions.by_node.values();
+        let next_start = self.sessions.postponed_at.map(|time| time + START_INTERVAL);
+        let deadlines = sessions().filter_map(|session| Some(session.attempt?.deadline));
+
+        let is_in_first_attempts = |session: &Session| {
+            let attempt = session.attempt.filter(|_| session.purpose == Purpose::Kept);
+            attempt.is_some_and(|attempt| attempt.number < FAST_ATTEMPTS)
+        };
         Some(NextAttempt {
-            due_at: deadline,
-            expects_handshake: attempts().any(|attempt| attempt.number < FAST_ATTEMPTS),
+            due_at: deadlines.chain(next_start).min()?,
+            expects_handshake: sessions().any(is_in_first_attempts),
         })
     }
 
     /// Returns messages about the first few WireGuard keys that were refused because several nodes
     /// claim them.
     pub fn problems(&self) -> impl Iterator<Item = String> {
-        self.problems.iter().take(MAX_REPORTED).cloned()
+        let refusals = self.keys.refusals().iter().take(MAX_REPORTED);
+        refusals.map(|(name, other)| {
+            format!(
+                "the key of node {name} is refused, because node {other} also claims it: replace it with clusterctl rotate-keys"
+            )
+        })
     }
 
     /// Returns the state of the WireGuard sessions with each cluster, as of the last
-    /// reconciliation.
+    /// reconciliation. It covers the nodes with which a session exists or is needed.
     pub fn paths(
         &self,
         now: Instant,
-        plan: &EncryptionPlan,
+        inputs: &PeerInputs<'_>,
         reachability: &Reachability,
     ) -> BTreeMap<ClusterName, EncryptedPaths> {
+        let plan = inputs.plan;
         let empty = |mode: &_| EncryptedPaths {
             mode: *mode,
             ..EncryptedPaths::default()
@@ -660,17 +445,31 @@ impl Peers {
             .map(|(name, mode)| (name.clone(), empty(mode)))
             .collect();
 
+        // These sessions are needed even if no reconciliation has succeeded yet.
+        let small_clusters = plan.clusters.keys().filter(|it| !inputs.is_sampled(it));
+        let small_clusters = small_clusters.cloned().collect();
+        let names: BTreeSet<&NodeRef> = nodes_of(&plan.nodes, &small_clusters)
+            .chain(inputs.probed_nodes.into_iter().flatten())
+            .chain(self.sessions.by_node.keys())
+            .collect();
+
         // The report names only the first few nodes that lack a WireGuard session. Prefer nodes
         // that health probes can reach over nodes that are down anyway.
-        let mut nodes: Vec<_> = plan.nodes.iter().collect();
-        nodes.sort_by_key(|(name, _)| !reachability.is_reachable(name));
-        for (name, node) in nodes {
-            let Some(paths) = paths_by_cluster.get_mut(&name.cluster) else {
+        let mut names = Vec::from_iter(names);
+        names.sort_by_key(|name| !reachability.is_reachable(name));
+        for name in names {
+            let (Some(node), Some(paths)) = (
+                plan.nodes.get(name),
+                paths_by_cluster.get_mut(&name.cluster),
+            ) else {
                 continue;
             };
 
-            let session = self.nodes.get(name);
-            let age = session.map_or(0, |session| (now - session.last_handshake).as_secs());
+            // A session that nothing keeps may simply grow old.
+            let session = self.sessions.by_node.get(name);
+            let age = session
+                .filter(|session| session.purpose != Purpose::Traffic)
+                .map_or(0, |session| (now - session.last_handshake).as_secs());
             paths.oldest_handshake_seconds = paths
                 .oldest_handshake_seconds
                 .max(age.try_into().unwrap_or(u32::MAX));
@@ -684,28 +483,279 @@ impl Peers {
                 paths.unready += 1;
             }
             if paths.missing.len() < MAX_REPORTED {
-                let endpoints: Vec<_> = node.endpoints.iter().map(ToString::to_string).collect();
-                paths.missing.push(match node.keys {
-                    Some(_) if node.forwarder_endpoint().is_some() => {
-                        format!("{} through the forwarder", name.node)
-                    }
-                    Some(_) => format!("{} at {}", name.node, endpoints.join(" or ")),
-                    None => format!("{}, whose agent has published no key", name.node),
-                });
+                paths.missing.push(describe_missing_session(name, node));
             }
         }
         paths_by_cluster
     }
 }
 
-/// Returns the WireGuard endpoint for a handshake attempt. An endpoint that has worked before is
-/// used for the first two attempts.
-fn candidate(node: &EncryptedNode, learned: Option<SocketAddr>, attempt: u32) -> SocketAddr {
-    let others = node
-        .endpoints
-        .iter()
-        .copied()
-        .filter(|endpoint| Some(*endpoint) != learned);
-    let endpoints: Vec<_> = [learned; 2].into_iter().flatten().chain(others).collect();
-    endpoints[attempt as usize % endpoints.len()]
+impl Sessions {
+    /// Decides with which clusters all sessions are kept. Returns the clusters for which that has
+    /// changed.
+    fn update_kept_clusters(
+        &mut self,
+        now: Instant,
+        inputs: &PeerInputs<'_>,
+    ) -> BTreeSet<ClusterName> {
+        self.behind_nat.retain(|_, until| now < *until);
+
+        let is_kept = |cluster: &&ClusterName| {
+            inputs.keeps_all_sessions
+                || !inputs.is_sampled(cluster)
+                || self.behind_nat.contains_key(*cluster)
+        };
+        let kept_clusters = inputs
+            .plan
+            .clusters
+            .keys()
+            .filter(is_kept)
+            .cloned()
+            .collect();
+
+        let switched_clusters = &self.kept_clusters ^ &kept_clusters;
+        self.kept_clusters = kept_clusters;
+        switched_clusters
+    }
+
+    /// Whether to keep the session with a node. If that starts a session that is not urgent, it
+    /// uses up one of `starts_left`, or is postponed.
+    fn should_keep(
+        &mut self,
+        name: &NodeRef,
+        device_peer: Option<&DevicePeer>,
+        inputs: &PeerInputs<'_>,
+        starts_left: &mut usize,
+    ) -> bool {
+        let has_keepalive = device_peer.is_some_and(|peer| peer.has_keepalive);
+        let is_probed = inputs
+            .probed_nodes
+            .map_or(has_keepalive, |nodes| nodes.contains(name));
+        if is_probed || !inputs.is_sampled(&name.cluster) {
+            return true;
+        }
+        if !self.kept_clusters.contains(&name.cluster) {
+            return false;
+        }
+
+        let session = self.by_node.get(name);
+        if has_keepalive || session.is_some_and(|session| session.purpose == Purpose::Kept) {
+            return true;
+        }
+        let Some(fewer_starts) = starts_left.checked_sub(1) else {
+            self.postponed.insert(name.clone());
+            return false;
+        };
+        *starts_left = fewer_starts;
+        true
+    }
+
+    /// Updates the WireGuard session with one node, and queues the device changes that it needs.
+    fn reconcile_node(&mut self, reconciliation: &mut Reconciliation<'_>, peer: Peer<'_>) {
+        let Peer { name, node, .. } = peer;
+        let previous = self.by_node.remove(name);
+        let mut session = previous.unwrap_or(Session::new(reconciliation.now));
+
+        let Some(keys) = peer.keys else {
+            if peer.is_kept {
+                session.is_valid = false;
+                session.purpose = Purpose::Kept;
+                session.attempt = None;
+                self.by_node.insert(name.clone(), session);
+            }
+            return;
+        };
+
+        reconciliation.refresh_session(&mut session, keys.current);
+        session.purpose = self.purpose(reconciliation, peer, previous, &session);
+        if session.purpose == Purpose::Traffic && !session.is_valid {
+            self.make_idle(reconciliation, peer, keys, previous);
+            return;
+        }
+
+        let setup = if let Some(setup) = reconciliation.change_path(name, node, keys.current) {
+            self.learned.remove(&node.underlay);
+            session.is_valid = false;
+            session.attempt = setup
+                .must_restart
+                .then(|| reconciliation.start_attempt(keys.current, 0, setup.endpoint));
+            if session.purpose == Purpose::Traffic {
+                session.purpose = Purpose::WaitingTraffic(reconciliation.now + WAITING_TIME);
+            }
+            setup
+        } else {
+            let device_endpoint = reconciliation.device.endpoint(keys.current);
+            let learned_endpoint = self.learn_endpoint(node, &session, device_endpoint);
+            reconciliation.advance_handshake(&mut session, node, keys.current, learned_endpoint)
+        };
+
+        let keepalive = session.purpose != Purpose::Traffic;
+        reconciliation.configure_peers(node, keys, setup, keepalive);
+        self.by_node.insert(name.clone(), session);
+    }
+
+    /// Decides how far to look after the `session` with a node.
+    fn purpose(
+        &self,
+        reconciliation: &Reconciliation<'_>,
+        peer: Peer<'_>,
+        previous: Option<Session>,
+        session: &Session,
+    ) -> Purpose {
+        let now = reconciliation.now;
+        if peer.is_kept {
+            return Purpose::Kept;
+        }
+        if session.is_valid {
+            return Purpose::Traffic;
+        }
+
+        // If a new key or a new device has ended a session early, the other node still sends with
+        // the old one. Only a handshake from this side makes it stop before its own timeout.
+        let was_interrupted = if let Some(previous) = previous {
+            previous.is_valid && previous.is_young(now)
+        } else {
+            let is_on_device = |keys: NodeKeys| reconciliation.device.get(keys.current).is_some();
+            !peer.keys.is_some_and(is_on_device) && self.learned.contains_key(&peer.node.underlay)
+        };
+
+        // While handshakes are retried, the device's counter includes them. They must not prolong
+        // their own time.
+        match session.purpose {
+            Purpose::WaitingTraffic(until) if now < until => Purpose::WaitingTraffic(until),
+            _ if was_interrupted => Purpose::WaitingTraffic(now + WAITING_TIME),
+            Purpose::Traffic if peer.is_addressed => Purpose::WaitingTraffic(now + WAITING_TIME),
+            _ => Purpose::Traffic,
+        }
+    }
+
+    /// Configures the peers of a node without a session, so that its first packet can start one.
+    fn make_idle(
+        &mut self,
+        reconciliation: &mut Reconciliation<'_>,
+        peer: Peer<'_>,
+        keys: NodeKeys,
+        previous: Option<Session>,
+    ) {
+        let Peer { name, node, .. } = peer;
+
+        // An endpoint stays on record only for a node that cannot be found otherwise.
+        let is_published = |endpoint: &SocketAddr| node.endpoints.contains(endpoint);
+        if node.forwarder_endpoint().is_some()
+            || self.learned.get(&node.underlay).is_some_and(is_published)
+        {
+            self.learned.remove(&node.underlay);
+        }
+
+        // WireGuard would repeat a failed handshake for another 90 s.
+        let has_failed = previous.is_some_and(|session| session.attempt.is_some());
+        let current = if has_failed {
+            None
+        } else {
+            reconciliation.device.endpoint(keys.current)
+        };
+        let setup = PeerSetup {
+            endpoint: self.idle_endpoint(name, node, current),
+            must_restart: has_failed,
+        };
+        reconciliation.configure_peers(node, keys, setup, false);
+    }
+
+    /// Returns the endpoint that the first packet to a node should try. `current` is kept if the
+    /// node has published it.
+    fn idle_endpoint(
+        &self,
+        name: &NodeRef,
+        node: &EncryptedNode,
+        current: Option<SocketAddr>,
+    ) -> SocketAddr {
+        let learned = self.learned.get(&node.underlay).copied();
+        let current = current.filter(|endpoint| node.endpoints.contains(endpoint));
+        let position = self.preferred_endpoints.get(&name.cluster);
+        let preferred = position.and_then(|position| node.endpoints.get(*position));
+
+        learned
+            .or(current)
+            .or(preferred.copied())
+            .unwrap_or(node.endpoints[0])
+    }
+
+    /// Remembers the endpoint from which a node was heard, so that later handshakes try it first.
+    /// Returns the remembered endpoint.
+    fn learn_endpoint(
+        &mut self,
+        node: &EncryptedNode,
+        session: &Session,
+        device_endpoint: Option<SocketAddr>,
+    ) -> Option<SocketAddr> {
+        if node.forwarder_endpoint().is_some() {
+            self.learned.remove(&node.underlay);
+        } else if (session.is_valid || session.has_roamed(device_endpoint))
+            && let Some(endpoint) = device_endpoint
+        {
+            self.learned.insert(node.underlay, endpoint);
+        }
+        self.learned.get(&node.underlay).copied()
+    }
+
+    /// Finds out which of their endpoints the nodes of each cluster answer at. Returns the clusters
+    /// for which the result has changed.
+    fn update_preferred_endpoints(&mut self, nodes: &EncryptedNodes) -> BTreeSet<ClusterName> {
+        let mut votes: BTreeMap<&ClusterName, BTreeMap<usize, usize>> = BTreeMap::new();
+        for (name, _) in self.by_node.iter().filter(|(_, session)| session.is_valid) {
+            let node = &nodes[name];
+            let learned = self.learned.get(&node.underlay);
+
+            if node.endpoints.len() > 1
+                && let Some(position) = node.endpoints.iter().position(|it| Some(it) == learned)
+            {
+                let cluster_votes = votes.entry(&name.cluster).or_default();
+                *cluster_votes.entry(position).or_default() += 1;
+            }
+        }
+
+        let mut changed_clusters = BTreeSet::new();
+        for (cluster, cluster_votes) in votes {
+            let previous = self.preferred_endpoints.get(cluster).copied();
+            let previous = previous.unwrap_or_default();
+
+            // With equal votes, the previous position stays.
+            let best = cluster_votes
+                .into_iter()
+                .max_by_key(|(position, count)| (*count, *position == previous));
+            if let Some((position, _)) = best
+                && position != previous
+            {
+                self.preferred_endpoints.insert(cluster.clone(), position);
+                changed_clusters.insert(cluster.clone());
+            }
+        }
+        changed_clusters
+    }
+}
+
+/// Returns the nodes of the given clusters.
+fn nodes_of<'a>(
+    nodes: &'a EncryptedNodes,
+    clusters: &'a BTreeSet<ClusterName>,
+) -> impl Iterator<Item = &'a NodeRef> {
+    clusters.iter().flat_map(|cluster| {
+        let later_nodes = nodes.range(NodeRef::first_in(cluster)..);
+        later_nodes
+            .map(|(name, _)| name)
+            .take_while(move |name| name.cluster == *cluster)
+    })
+}
+
+/// Names a node without a session, and says where it was expected.
+fn describe_missing_session(name: &NodeRef, node: &EncryptedNode) -> String {
+    let endpoints: Vec<_> = node.endpoints.iter().map(ToString::to_string).collect();
+
+    match node.keys {
+        Some(_) if node.forwarder_endpoint().is_some() => {
+            format!("{} through the forwarder", name.node)
+        }
+        Some(_) => format!("{} at {}", name.node, endpoints.join(" or ")),
+        None => format!("{}, whose agent has published no key", name.node),
+    }
 }

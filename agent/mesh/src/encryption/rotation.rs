@@ -5,6 +5,9 @@
 //! publish the next key ─► ask each agent whether its device has it ─► all say yes ─► switch
 //! ```
 //!
+//! In a large mesh, only the agents of nodes with a session are asked. That includes a node of each
+//! cluster, so all stores have the key before the switch.
+//!
 //! The other agents must be running at the moment of the switch, because they have to move this
 //! node's allowed IP to the new key. Their confirmations therefore expire after a short time.
 

@@ -6,7 +6,8 @@ use std::net::{IpAddr, SocketAddr};
 
 use landbridge_bpf_maps::{CidrKey, NodeAddress, NodeNumber};
 use landbridge_kvstore_schema::{
-    BORDER_PORT, ClusterEncryption, ClusterName, IpPrefix, WIREGUARD_PORT, WireGuardKind,
+    BORDER_PORT, ClusterEncryption, ClusterName, IpPrefix, ProbeSampling, WIREGUARD_PORT,
+    WireGuardKind,
 };
 
 use super::Mesh;
@@ -61,12 +62,28 @@ impl Mesh {
 
         EncryptionPlan {
             nodes: nodes.collect(),
+            sampling: self.sampling(&topology),
             clusters,
             tunnel_address: self.own_tunnel_address(),
             published: this_node.and_then(|node| node.keys),
             retired: self.encryption.retired.clone(),
             forwarding: self.forwarding_plan(&topology),
         }
+    }
+
+    /// Returns the clusters that are too large for this node to probe all of their nodes.
+    fn sampling(&self, topology: &Topology) -> ProbeSampling {
+        // Counting stops above the threshold.
+        let limit = ProbeSampling::THRESHOLD + 1;
+        let local_nodes = topology
+            .local_nodes()
+            .filter(|node| !self.local.is_this_node(&node.name));
+
+        ProbeSampling::new(
+            local_nodes.take(limit).count(),
+            self.other_nodes(topology).take(limit).count(),
+            ProbeSampling::THRESHOLD,
+        )
     }
 
     /// Returns the UDP endpoints that WireGuard tries for another node, at least one. Returns `None`

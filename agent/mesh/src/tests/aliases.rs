@@ -78,7 +78,8 @@ fn a_plan_for_a_kernel_without_ipv6_keeps_the_nodes_of_other_clusters() {
             (node_ref("b", "b1"), reached_from(tunnel_address)),
             (node_ref("c", "c1"), reached_from(ip("172.30.1.1"))),
         ]
-        .into(),
+        .into_iter()
+        .collect(),
         ..EncryptionPlan::default()
     };
 

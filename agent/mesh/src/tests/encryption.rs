@@ -1,5 +1,7 @@
 //! The peers of the WireGuard device, and the moment of a new key.
 
+mod large_mesh;
+
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -8,7 +10,7 @@ use landbridge_kvstore_schema::{ClusterName, EncryptionMode, NodeKeys, ObjectNam
 
 use crate::{
     ClusterRoutes, DevicePeer, EncryptedNode, EncryptionPlan, ForwardedRoutes, NodeRef, PeerChange,
-    Peers, Rotation, RotationStep,
+    PeerInputs, PeerListing, Peers, Rotation, RotationStep,
 };
 
 fn name(node: &str) -> NodeRef {
@@ -34,6 +36,8 @@ struct Node {
     peers: Peers,
     device: Vec<DevicePeer>,
     routes: ForwardedRoutes,
+    probed: Option<BTreeSet<NodeRef>>,
+    keeps_all_sessions: bool,
 }
 
 impl Node {
@@ -44,6 +48,8 @@ impl Node {
             peers: Peers::default(),
             device: Vec::new(),
             routes: ForwardedRoutes::default(),
+            probed: Some(BTreeSet::new()),
+            keeps_all_sessions: false,
         }
     }
 
@@ -78,20 +84,24 @@ impl Node {
             current: key(1),
             next: None,
         };
-        let changes = self.peers.step(
-            self.now,
-            &name("a1"),
+        let inputs = PeerInputs {
+            this_node: &name("a1"),
             own_keys,
-            &self.plan,
-            &self.device,
-            &self.routes,
-        );
+            plan: &self.plan,
+            probed_nodes: self.probed.as_ref(),
+            keeps_all_sessions: self.keeps_all_sessions,
+            forwarded_routes: &self.routes,
+        };
+        let listing = PeerListing::All(self.device.clone());
+
+        let changes = self.peers.step(self.now, &inputs, &listing);
         for change in &changes {
             match *change {
                 PeerChange::Set {
                     key,
                     address,
                     endpoint,
+                    keepalive,
                 } => {
                     let old = self.device.extract_if(.., |peer| peer.key == key).next();
                     self.device.iter_mut().for_each(|peer| {
@@ -106,6 +116,8 @@ impl Node {
                         address,
                         endpoint,
                         handshake_age,
+                        has_keepalive: keepalive,
+                        sent: old.map_or(0, |old| old.sent),
                     });
                 }
                 PeerChange::Remove(key) => self.device.retain(|peer| peer.key != key),
@@ -179,7 +191,7 @@ fn the_next_key_gets_the_address_with_its_first_handshake() {
     node.shake_hands(2);
     node.publish("b1", &[2, 3]);
     node.step(0);
-    assert!(node.peers.knows(&name("b1"), key(3)) && node.key_of("b1") == Some(2));
+    assert!(node.peers.owner(key(3)) == Some(&name("b1")) && node.key_of("b1") == Some(2));
     node.shake_hands(3);
     node.step(0);
     assert_eq!(
@@ -254,6 +266,7 @@ fn a_direct_session_moves_to_the_forwarder_only_when_that_has_a_path() {
             key: key(2),
             address: Some(address("b1")),
             endpoint: Some(endpoint),
+            keepalive: true,
         };
         [
             PeerChange::Remove(key(2)),

@@ -197,6 +197,8 @@ impl KernelWireGuard {
                             address: None,
                             endpoint: None,
                             handshake_age: None,
+                            has_keepalive: false,
+                            sent: 0,
                         });
                     }
                     (PeerAttribute::Endpoint(endpoint), Some(peer)) => {
@@ -213,6 +215,11 @@ impl KernelWireGuard {
                                 .unwrap_or_default(),
                         );
                     }
+                    (PeerAttribute::PersistentKeepalive(seconds), Some(peer)) => {
+                        peer.has_keepalive = seconds > 0;
+                    }
+                    // The kernel counts handshake initiations too.
+                    (PeerAttribute::TxBytes(bytes), Some(peer)) => peer.sent = bytes,
                     (PeerAttribute::AllowedIps(allowed), Some(peer)) => {
                         peer.address = peer.address.or_else(|| first_address(allowed));
                     }
@@ -280,11 +287,13 @@ fn attributes_of(change: PeerChange) -> Vec<Vec<PeerAttribute>> {
             key,
             address,
             endpoint,
+            keepalive,
         } => {
+            let keepalive_seconds = if keepalive { KEEPALIVE_SECONDS } else { 0 };
             let settings = [
                 address.map(single_allowed_ip),
                 endpoint.map(PeerAttribute::Endpoint),
-                Some(PeerAttribute::PersistentKeepalive(KEEPALIVE_SECONDS)),
+                Some(PeerAttribute::PersistentKeepalive(keepalive_seconds)),
             ];
             vec![peer(
                 key,

@@ -184,6 +184,8 @@ struct Encryption {
     r#type: EncryptionType,
     #[schemars(pattern(r"^[0-9]+[smhd]$"))]
     key_lifetime: String,
+    #[serde(default)]
+    keep_all_sessions: bool,
     user_space_resources: Map<String, Value>,
 }
 

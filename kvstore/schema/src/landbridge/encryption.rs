@@ -79,7 +79,7 @@ impl ClusterEncryption {
 }
 
 /// The WireGuard public key of a node (Curve25519). It is displayed in base64, as `wg` does.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub struct PublicKey(pub [u8; 32]);
 
