@@ -582,10 +582,24 @@ fn log_quality(old_quality: &PathQuality, new_quality: &PathQuality, reachabilit
 }
 
 fn log_changes(old_state: &Reachability, new_state: &Reachability) {
-    for node in new_state.unreachable.difference(&old_state.unreachable) {
+    // While a cluster is down, nodes of it are tried and forgotten all the time.
+    let is_news = |node: &&NodeRef| {
+        !old_state.down_clusters.contains(&node.cluster)
+            || !new_state.down_clusters.contains(&node.cluster)
+    };
+
+    for node in new_state
+        .unreachable
+        .difference(&old_state.unreachable)
+        .filter(is_news)
+    {
         warn!(%node, "a node does not reply to probes, so its backends are avoided while others are healthy");
     }
-    for node in old_state.unreachable.difference(&new_state.unreachable) {
+    for node in old_state
+        .unreachable
+        .difference(&new_state.unreachable)
+        .filter(is_news)
+    {
         info!(%node, "node replies to probes again");
     }
 

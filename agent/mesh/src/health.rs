@@ -83,6 +83,11 @@ const SWEEP_INTERVAL: Duration = Duration::from_micros(33_334);
 const SAMPLED_SWEEP_INTERVAL: Duration = Duration::from_millis(125);
 /// How long a healthy target is remembered after the reason to probe it is gone.
 const FORGET_TIME: Duration = Duration::from_secs(15);
+/// How often another node is tried while any cluster is down. Some of its nodes may be alive even
+/// though all probed ones are dead.
+const SCOUT_INTERVAL: Duration = Duration::from_secs(2);
+/// For how long after a notice about a cluster a failed probe confirms that notice.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
 /// If two nodes of a cluster fail or recover within this time, all nodes of that cluster are
 /// probed.
 const ESCALATION_WINDOW: Duration = Duration::from_secs(2);
@@ -241,6 +246,12 @@ pub struct Prober {
     /// For each cluster, the node that most recently failed or recovered, and the time of that
     /// change.
     last_changes: BTreeMap<ClusterName, (NodeRef, Instant)>,
+    /// The sampled clusters about which a notice has arrived, and that no probe has confirmed yet.
+    /// Each has the time of the notice.
+    suspected_clusters: BTreeMap<ClusterName, Instant>,
+    /// When the next node of a down cluster is tried, and how many have been tried so far.
+    next_scout: Option<Instant>,
+    scout_count: usize,
     notices: NoticeQueue,
     relay: Relay,
 }
@@ -260,6 +271,9 @@ impl Prober {
             roles_stale_since: None,
             sweep: None,
             last_changes: BTreeMap::new(),
+            suspected_clusters: BTreeMap::new(),
+            next_scout: None,
+            scout_count: 0,
             notices: NoticeQueue::default(),
             relay: Relay::new(options.interval, ESCALATION_WINDOW),
         }
@@ -331,6 +345,7 @@ impl Prober {
         let options = self.options;
         let mut probes = Vec::new();
         self.forget_unwanted_targets(now);
+        self.scout_down_clusters(now);
         self.admit(now, Vec::new());
         self.advance_sweep(now);
         for node in self.targets.due(now) {
@@ -421,6 +436,7 @@ impl Prober {
             sweep,
             self.roles_stale_since,
             self.next_cleanup,
+            self.next_scout,
             self.notices.deadline(),
         ]
         .into_iter()
@@ -484,19 +500,29 @@ impl Prober {
         node: &NodeRef,
         change: impl FnOnce(&mut Target) -> Option<T>,
     ) -> Option<T> {
-        let reachability = self.targets.reachability();
-        let is_cluster_down = reachability.down_clusters.contains(&node.cluster);
+        let is_cluster_down = self.is_down(&node.cluster);
+        let mut has_failed = false;
 
-        self.targets.update(node, |target| {
+        let result = self.targets.update(node, |target| {
             let was_reachable = target.is_reachable();
             let result = change(target);
 
+            has_failed = was_reachable && !target.is_reachable();
             let revives_cluster = is_cluster_down && target.is_replying();
             if target.is_reachable() != was_reachable || revives_cluster {
                 self.roles_stale_since.get_or_insert(now);
             }
             result
-        })?
+        });
+
+        if has_failed {
+            self.confirm_suspicion(now, &node.cluster);
+        }
+        result?
+    }
+
+    fn is_down(&self, cluster: &ClusterName) -> bool {
+        self.targets.reachability().down_clusters.contains(cluster)
     }
 
     fn view(&self) -> View<'_> {
@@ -519,15 +545,21 @@ impl Prober {
             |node, target| target.set_role(roles.remove(node), now, &self.options),
         );
 
-        // The remaining nodes are not targets yet. Watched nodes do not wait for their turn, because
-        // other nodes rely on this node's reports, and because there are few of them.
-        let (watched, swept): (Roles, Roles) = roles
+        // The remaining nodes are not targets yet. Watched nodes and samples do not wait for their
+        // turn, because there are few of them, and because the health of others depends on them.
+        let samples = self.samples();
+        let (urgent, other): (Roles, Roles) = roles
             .into_iter()
-            .partition(|(_, role)| *role != Role::Swept);
-        self.admission.set_wanted(swept.into_keys().collect());
-        let watched = watched.into_iter().map(|(node, role)| (node, Some(role)));
-        self.admit(now, watched.collect());
+            .partition(|(node, role)| *role != Role::Swept || samples.contains(node));
+        self.admission.set_wanted(other.into_keys().collect());
+        let urgent = urgent.into_iter().map(|(node, role)| (node, Some(role)));
+        self.admit(now, urgent.collect());
 
+        if self.targets.reachability().down_clusters.is_empty() {
+            self.next_scout = None;
+        } else {
+            self.next_scout.get_or_insert(now + SCOUT_INTERVAL);
+        }
         if self.targets.values().any(|target| !target.is_wanted()) {
             self.next_cleanup.get_or_insert(now + FORGET_TIME);
         }
@@ -544,9 +576,7 @@ impl Prober {
         let view = self.view();
         let mut roles = view.assign(&mut contacts);
 
-        let clusters_with_failures = self.unreachable_counts().into_keys();
-        let samples = clusters_with_failures.flat_map(|cluster| view.sample(cluster));
-        for node in self.interest.used.iter().chain(samples) {
+        for node in self.interest.used.iter().chain(&self.samples()) {
             if self.directory.get(node).is_some() {
                 roles.entry(node.clone()).or_insert(Role::Swept);
             }
@@ -554,6 +584,26 @@ impl Prober {
 
         self.contacts = contacts;
         roles
+    }
+
+    /// Returns the nodes that show whether the clusters with unreachable targets are down: a sample
+    /// of each, and a node that still replies.
+    fn samples(&self) -> BTreeSet<NodeRef> {
+        let view = self.view();
+
+        let mut samples = BTreeSet::new();
+        for cluster in self.unreachable_counts().into_keys() {
+            let survivor = self.replying_target_in(cluster);
+            samples.extend(view.sample(cluster).chain(survivor).cloned());
+        }
+        samples
+    }
+
+    fn replying_target_in(&self, cluster: &ClusterName) -> Option<&NodeRef> {
+        let later_targets = self.targets.range(NodeRef::first_in(cluster)..);
+        later_targets
+            .take_while(|(node, _)| node.cluster == *cluster)
+            .find_map(|(node, target)| target.is_replying().then_some(node))
     }
 
     /// Returns the number of unreachable targets in each sampled cluster that has any.
@@ -579,13 +629,9 @@ impl Prober {
             // A sample changes when nodes join or leave. That must not end an outage.
             let was_down = view.reachability.down_clusters.contains(cluster);
             let is_still_down = was_down && unreachable_count >= SAMPLE_LEN / 2;
-            if is_still_down || view.sample(cluster).all(is_unreachable) {
+            let seems_down = is_still_down || view.sample(cluster).all(is_unreachable);
+            if seems_down && self.replying_target_in(cluster).is_none() {
                 down_clusters.insert(cluster.clone());
-            }
-        }
-        for (node, target) in self.targets.iter() {
-            if target.is_replying() {
-                down_clusters.remove(&node.cluster);
             }
         }
 
@@ -644,15 +690,41 @@ impl Prober {
         }
     }
 
+    /// Probes one more node of one of the clusters that are down, if that is due.
+    fn scout_down_clusters(&mut self, now: Instant) {
+        if self.next_scout.is_none_or(|due| now < due) {
+            return;
+        }
+        self.next_scout = Some(now + SCOUT_INTERVAL);
+        self.scout_count += 1;
+
+        let down_clusters = &self.targets.reachability().down_clusters;
+        let mut clusters = down_clusters.iter().cycle();
+        let Some(cluster) = clusters.nth(self.scout_count % down_clusters.len().max(1)) else {
+            return;
+        };
+        let round = self.scout_count / down_clusters.len();
+
+        if let Some(node) = self.view().scout(cluster, round).cloned() {
+            self.add_target(now, now, node, None);
+        }
+    }
+
     fn forget_unwanted_targets(&mut self, now: Instant) {
         if self.next_cleanup.take_if(|due| *due <= now).is_none() {
             return;
         }
 
+        // In a cluster that is down, a forgotten node still counts as unreachable.
+        let is_redundant = |node: &NodeRef, target: &Target| {
+            !target.is_wanted() && !target.is_reachable() && self.is_down(&node.cluster)
+        };
         let forgotten: Vec<NodeRef> = self
             .targets
             .iter()
-            .filter(|(_, target)| target.can_be_forgotten(now, FORGET_TIME))
+            .filter(|(node, target)| {
+                target.can_be_forgotten(now, FORGET_TIME) || is_redundant(node, target)
+            })
             .map(|(node, _)| node.clone())
             .collect();
         for node in &forgotten {
@@ -810,32 +882,51 @@ impl Prober {
             }
         }
 
-        let is_cluster_down = self
-            .targets
-            .reachability()
-            .down_clusters
-            .contains(notice.cluster());
-        if !only_unreachable && !is_cluster_down {
-            self.probe_candidates(notice);
+        if !only_unreachable && !self.is_down(notice.cluster()) {
+            self.probe_candidates(now, notice);
             self.admit(now, Vec::new());
         }
     }
 
-    /// Queues the nodes that a notice is about, as far as the next connections may need them.
-    fn probe_candidates(&mut self, notice: &Notice) {
-        let candidates = &self.interest.candidates;
-        let nodes: Vec<NodeRef> = match notice {
-            Notice::Node(node) => candidates.get(node).into_iter().cloned().collect(),
-            Notice::Cluster(cluster) => {
-                let nodes = self.directory.nodes_of(cluster).iter();
-                let nodes = nodes.filter_map(|entry| candidates.get(&entry.node));
-                nodes.cloned().collect()
+    /// Queues the nodes that a notice is about, as far as the next connections may need them. Of a
+    /// whole cluster, only a few are probed until a probe confirms the notice.
+    fn probe_candidates(&mut self, now: Instant, notice: &Notice) {
+        match notice {
+            Notice::Node(node) => {
+                if self.interest.candidates.contains(node) {
+                    self.probe_once(node);
+                }
             }
-        };
+            Notice::Cluster(cluster) => {
+                let candidates = self.candidates_in(cluster);
+                if candidates.is_empty() {
+                    return;
+                }
 
-        for node in &nodes {
-            self.probe_once(node);
+                self.suspected_clusters.insert(cluster.clone(), now);
+                let step = candidates.len().div_ceil(SAMPLE_LEN);
+                for node in candidates.iter().step_by(step) {
+                    self.probe_once(node);
+                }
+            }
         }
+    }
+
+    /// Queues all candidates in a cluster in which a target has just failed, if a notice has said
+    /// that more of its nodes are affected.
+    fn confirm_suspicion(&mut self, now: Instant, cluster: &ClusterName) {
+        let noticed_at = self.suspected_clusters.remove(cluster);
+        if noticed_at.is_some_and(|time| now < time + CONFIRMATION_TIME) {
+            for node in &self.candidates_in(cluster) {
+                self.probe_once(node);
+            }
+        }
+    }
+
+    fn candidates_in(&self, cluster: &ClusterName) -> Vec<NodeRef> {
+        let later_nodes = self.interest.candidates.range(NodeRef::first_in(cluster)..);
+        let nodes = later_nodes.take_while(|node| node.cluster == *cluster);
+        nodes.cloned().collect()
     }
 }
 

@@ -34,8 +34,10 @@ const IDLE_TIME: Duration = Duration::from_mins(5);
 /// The first byte and the length of a handshake initiation (WireGuard paper, section 5.4.2).
 const INITIATION_TYPE: u8 = 1;
 const INITIATION_LEN: usize = 148;
-/// How many handshakes from one IP are examined per second. `gotatun` has the same limit.
-const HANDSHAKES_PER_SOURCE: u64 = 100;
+/// How many handshakes from one IP are examined per second. That takes about 5 % of a core, and
+/// is enough for a large cluster behind one NAT address. A cookie does not lift the limit, because
+/// only `gotatun` can verify its cookies.
+const HANDSHAKES_PER_SOURCE: u64 = 1000;
 
 /// The configuration of all peers.
 #[derive(Default)]

@@ -18,16 +18,19 @@ use crate::NodeRef;
 /// long that nodes no longer recognize them as duplicates.
 pub(super) const MAX_HOPS: u8 = 20;
 
+/// The number of nodes of a cluster about which notices are passed on within the escalation window.
+/// Notices about further nodes become one notice about the cluster.
+const MAX_NODES: usize = 4;
+
 /// Remembers the notices that this node has passed on. When a cluster fails, thousands of nodes
-/// report it, and each node passes on only one of these notices per interval.
+/// report it, and each node passes on only a few of these notices.
 #[derive(Clone, Debug)]
 pub(super) struct Relay {
     /// The time for which a notice is not passed on again.
     interval: Duration,
-    /// If notices about two nodes of a cluster arrive within this time, they become one notice
-    /// about the cluster.
     escalation_window: Duration,
-    last_notices: BTreeMap<ClusterName, Relayed>,
+    /// The notices about each cluster that were passed on within the escalation window.
+    recent: BTreeMap<ClusterName, Vec<Relayed>>,
 }
 
 #[derive(Clone, Debug)]
@@ -41,30 +44,34 @@ impl Relay {
         Self {
             interval,
             escalation_window,
-            last_notices: BTreeMap::new(),
+            recent: BTreeMap::new(),
         }
     }
 
     /// Returns the notice to pass on in place of `notice`, or `None` if that has just been done.
     pub(super) fn accept(&mut self, now: Instant, notice: &Notice) -> Option<Notice> {
-        self.last_notices
-            .retain(|_, last| now < last.sent_at + self.escalation_window);
+        self.recent.retain(|_, notices| {
+            notices.retain(|relayed| now < relayed.sent_at + self.escalation_window);
+            !notices.is_empty()
+        });
 
         let cluster = notice.cluster();
-        let last = self.last_notices.get(cluster);
-        let notice = match last {
-            Some(last) if last.notice != *notice => Notice::Cluster(cluster.clone()),
-            _ => notice.clone(),
+        let recent = self.recent.entry(cluster.clone()).or_default();
+        let is_known = recent.iter().any(|relayed| relayed.notice == *notice);
+        let notice = if is_known || recent.len() < MAX_NODES {
+            notice.clone()
+        } else {
+            Notice::Cluster(cluster.clone())
         };
-        if last.is_some_and(|last| last.notice == notice && now < last.sent_at + self.interval) {
-            return None;
-        }
 
-        let relayed = Relayed {
-            notice: notice.clone(),
-            sent_at: now,
-        };
-        self.last_notices.insert(cluster.clone(), relayed);
+        match recent.iter_mut().find(|relayed| relayed.notice == notice) {
+            Some(relayed) if now < relayed.sent_at + self.interval => return None,
+            Some(relayed) => relayed.sent_at = now,
+            None => recent.push(Relayed {
+                notice: notice.clone(),
+                sent_at: now,
+            }),
+        }
         Some(notice)
     }
 }

@@ -107,6 +107,17 @@ impl<'a> View<'a> {
         })
     }
 
+    /// Returns the node of a cluster to try in the given round of a search for survivors.
+    pub(super) fn scout(self, cluster: &ClusterName, round: usize) -> Option<&'a NodeRef> {
+        // A prime that exceeds the size of any cluster leads to each node once, and scatters the
+        // rounds over the zones.
+        const STRIDE: usize = 1_000_003;
+
+        let nodes = self.directory.nodes_of(cluster);
+        let index = (self.offset() + round * STRIDE).checked_rem(nodes.len())?;
+        Some(&nodes[index].node)
+    }
+
     /// Returns the nodes that follow this node in its own cluster. For each that is unreachable, a
     /// reachable node further down the list is added.
     fn successors(self) -> Roles {

@@ -138,8 +138,8 @@ fn a_flood_of_notices_from_a_peer_is_passed_on_at_a_limited_rate() {
         sent_count += relay.due_notices(now).len();
     }
 
-    // Two copies go to 6 neighbours, in ten intervals and once before the notices are combined.
-    assert!((12..=11 * 12).contains(&sent_count), "{sent_count}");
+    // Two copies go to 6 neighbours, of at most five notices in each of the ten intervals.
+    assert!((12..=10 * 5 * 12).contains(&sent_count), "{sent_count}");
 }
 
 /// A prober whose probes all pass through one slow queue, like the handshakes on a busy node.
@@ -242,4 +242,49 @@ fn a_restarted_agent_checks_the_nodes_that_were_unreachable_before_it_has_settle
         node.run(TICK, |other| *other != dead);
     }
     assert_eq!(node.called_dead, [dead].into());
+}
+
+#[test]
+fn a_survivor_in_a_cluster_that_counts_as_down_is_found_and_keeps_the_cluster_up() {
+    let mut node = BusyNode::new(300);
+    let is_elsewhere = |other: &NodeRef| other.cluster != cluster("c0");
+    node.run(millis(10_000), is_elsewhere);
+    assert_eq!(
+        node.prober.reachability().down_clusters,
+        [cluster("c0")].into()
+    );
+
+    let probed = node.prober.paths();
+    let mut nodes = (0..300).step_by(5).map(BusyNode::node);
+    let survivor = nodes.find(|other| !probed.contains_key(other)).unwrap();
+    let is_alive = |other: &NodeRef| is_elsewhere(other) || *other == survivor;
+
+    node.run(millis(125_000), is_alive);
+    for _ in 0..60 {
+        node.run(millis(1_000), is_alive);
+        assert!(node.prober.reachability().is_reachable(&survivor));
+    }
+}
+
+#[test]
+fn a_notice_about_a_cluster_leads_to_probes_of_all_candidates_only_if_it_is_true() {
+    let candidates: BTreeSet<_> = (0..1_000).step_by(5).map(BusyNode::node).collect();
+    let zone: BTreeSet<_> = candidates.iter().take(70).cloned().collect();
+
+    for dead_nodes in [BTreeSet::new(), zone] {
+        let mut node = BusyNode::new(1_000);
+        let interest = Interest {
+            used: BTreeSet::new(),
+            candidates: candidates.clone(),
+        };
+        node.prober.set_interest(node.now, interest);
+
+        let notice = Notice::Cluster(cluster("c0"));
+        node.prober
+            .on_notice(node.now, &BusyNode::node(5), &notice, 0);
+        node.run(millis(4_000), |other| !dead_nodes.contains(other));
+
+        assert_eq!(node.called_dead, dead_nodes);
+        assert_eq!(node.connected.len() < 40, dead_nodes.is_empty());
+    }
 }
