@@ -8,7 +8,7 @@ const HUBBLE: [&str; 4] = ["flow", "observer", "peer", "relay"];
 const PRINTED: [&str; 8] = [
     "admin", "faults", "invites", "load", "maps", "policies", "trace", "traffic",
 ];
-const OTHERS: [&str; 3] = ["certificates", "manifests", "node"];
+const OTHERS: [&str; 4] = ["certificates", "manifests", "node", "reports"];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut compiler = protox::Compiler::new(["proto"])?;

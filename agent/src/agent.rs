@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use landbridge_daemon::{PreparedTasks, metrics};
 use landbridge_kvstore_client::Backoff;
+use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{info, warn};
 
@@ -19,6 +20,7 @@ use crate::host::node_network::NodeNetwork;
 use crate::node::plan::NodePlan;
 use crate::node::{NodeContext, ReportSections};
 use crate::server::node_api::NodeSocket;
+use crate::status::report::ReportOutlet;
 use crate::{cni, edge, encryption, flows, health, preflight, server, services, status, store};
 
 /// How long the setup is retried after the node's network has changed. While an administrator
@@ -139,12 +141,17 @@ async fn start_parts(
 
     let flows = flows::start(node, &config.hubble, &mut datapath)?;
     let tls = config.store.client.tls.clone();
-    server::start(node, &config.hubble, tls, &datapath, flows.recent).await?;
+    let outlet = ReportOutlet {
+        latest: watch::Sender::default(),
+        is_served: tls.is_some(),
+    };
+    let reports = outlet.latest.subscribe();
+    server::start(node, &config.hubble, tls, &datapath, flows.recent, reports).await?;
     server::start_node_api(node, socket, &datapath, flows.live);
 
     // Start status reporting and the reconciler last. Status reporting publishes what the other
     // components have registered, and the reconciler takes ownership of all remaining BPF maps.
     let map_sizes = config.datapath.bpf.map_sizes();
-    status::start(node, &config.status, &mut datapath, map_sizes).await?;
+    status::start(node, &config.status, &mut datapath, map_sizes, outlet).await?;
     Box::pin(datapath.start_reconciler(node, &config.datapath, state)).await
 }

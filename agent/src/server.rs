@@ -4,6 +4,7 @@
 //! |---|---|---|
 //! | the node's Unix socket | `Node` | the CNI plugin, `landbridge-agent monitor` |
 //! | port 4244, and Hubble's Unix socket | `Trace`, `Maps`, `Load`, `Faults` | `clusterctl why`, `bpf` and `drill` |
+//! | the same | `Reports` | the apiserver, for `clusterctl status` |
 //! | the same, if Hubble is on | `Observer`, `Peer`, `Traffic` | `hubble`, Hubble Relay, `clusterctl observe`, `top` and `ui` |
 //!
 //! The port uses mutual TLS. The users `hubble-<cluster>` and `admin-<cluster>` may read flows, and
@@ -16,6 +17,7 @@ mod load;
 pub(crate) mod maps;
 pub(crate) mod node_api;
 mod preview;
+mod reports;
 mod revoked;
 mod tls;
 mod trace;
@@ -34,6 +36,7 @@ use landbridge_api::hubble::peer::peer_server::PeerServer;
 use landbridge_api::load::load_server::LoadServer;
 use landbridge_api::maps::maps_server::MapsServer;
 use landbridge_api::policies::node_policies_server::NodePoliciesServer;
+use landbridge_api::reports::reports_server::ReportsServer;
 use landbridge_api::trace::trace_server::TraceServer;
 use landbridge_api::traffic::traffic_server::TrafficServer;
 use landbridge_bpf_loader::ConnectedSockets;
@@ -41,7 +44,7 @@ use landbridge_daemon::chart::translate_flags;
 use landbridge_daemon::local_clients;
 use landbridge_daemon::mutual_tls::{self, ServerFiles, User};
 use landbridge_kvstore_client::{KvClient, TlsFiles};
-use landbridge_kvstore_schema::ClientKey;
+use landbridge_kvstore_schema::{ClientKey, NodeReport};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
@@ -57,6 +60,7 @@ use self::health::HealthService;
 use self::load::LoadService;
 use self::maps::MapService;
 use self::preview::PreviewService;
+use self::reports::ReportService;
 use self::trace::TraceService;
 use crate::datapath::OpenDatapath;
 use crate::datapath::faults::FaultClient;
@@ -113,6 +117,7 @@ pub(crate) async fn start(
     tls: Option<TlsFiles>,
     datapath: &OpenDatapath,
     flows: watch::Receiver<FlowRing>,
+    reports: watch::Receiver<Option<NodeReport>>,
 ) -> anyhow::Result<()> {
     let server = GrpcServer::bind(
         args,
@@ -121,6 +126,7 @@ pub(crate) async fn start(
         datapath,
         node.pods,
         flows,
+        reports,
     )
     .await?;
 
@@ -136,6 +142,7 @@ pub(crate) struct GrpcServer {
     view: NodeView,
     faults: FaultClient,
     ring: watch::Receiver<FlowRing>,
+    reports: watch::Receiver<Option<NodeReport>>,
     traffic: TrafficReader,
     traffic_subscribers: TrafficSubscribers,
     connected: Arc<ConnectedSockets>,
@@ -159,6 +166,7 @@ impl GrpcServer {
         datapath: &OpenDatapath,
         pods: PodNetwork,
         ring: watch::Receiver<FlowRing>,
+        reports: watch::Receiver<Option<NodeReport>>,
     ) -> anyhow::Result<Self> {
         let socket = if args.is_enabled {
             NodeSocket::bind(&args.hubble_socket).map(Some)
@@ -193,6 +201,7 @@ impl GrpcServer {
             view: datapath.view.clone(),
             faults: datapath.faults.clone(),
             ring,
+            reports,
             traffic,
             traffic_subscribers,
             connected: Arc::clone(&datapath.sockets),
@@ -332,8 +341,8 @@ impl GrpcServer {
             .add_service(InterceptedService::new(traffic, require_hubble));
     }
 
-    /// Adds the services for tracing, BPF map listings, load tests, policy previews and fault
-    /// injection. If `administrator` is set, only that user may call them.
+    /// Adds the services for tracing, BPF map listings, load tests, policy previews, fault
+    /// injection and the node report. If `administrator` is set, only that user may call them.
     fn add_admin_services(
         &self,
         routes: &mut RoutesBuilder,
@@ -382,10 +391,13 @@ impl GrpcServer {
         let maps = MapsServer::new(maps).max_decoding_message_size(MAX_REQUEST_BYTES);
         let load = LoadServer::new(load).max_decoding_message_size(MAX_REQUEST_BYTES);
         let faults = FaultsServer::new(faults).max_decoding_message_size(MAX_REQUEST_BYTES);
+        let reports = ReportsServer::new(ReportService(self.reports.clone()))
+            .max_decoding_message_size(MAX_REQUEST_BYTES);
 
         routes
             .add_service(InterceptedService::new(trace, authorize.clone()))
             .add_service(InterceptedService::new(maps, authorize.clone()))
+            .add_service(InterceptedService::new(reports, authorize.clone()))
             .add_service(InterceptedService::new(load, authorize.clone()))
             .add_service(preview)
             .add_service(InterceptedService::new(faults, authorize));

@@ -17,7 +17,7 @@ use landbridge_daemon::{Readiness, StatusServer};
 use self::crashes::HelperCrashes;
 use self::map_pressure::MapPressure;
 use self::metrics::NodeMetrics;
-use self::report::Reporter;
+use self::report::{ReportOutlet, Reporter};
 use crate::datapath::OpenDatapath;
 use crate::datapath::view::NodeView;
 use crate::node::{NodeContext, NodeSettings};
@@ -51,6 +51,7 @@ pub(crate) async fn start(
     args: &StatusArgs,
     datapath: &mut OpenDatapath,
     map_sizes: MapSizes,
+    outlet: ReportOutlet,
 ) -> anyhow::Result<()> {
     let crashes = helper_crashes(node.settings);
     node.report
@@ -61,7 +62,12 @@ pub(crate) async fn start(
         .maps
         .take_usage()
         .context("bug: the map usage handle was already taken")?;
-    let reporter = Reporter::new(node, datapath, MapPressure::new(map_usage, map_sizes)?);
+    let reporter = Reporter::new(
+        node,
+        datapath,
+        MapPressure::new(map_usage, map_sizes)?,
+        outlet,
+    );
 
     let mut metrics = std::mem::take(&mut node.metrics);
     metrics.register_collector(Box::new(NodeMetrics {

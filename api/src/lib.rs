@@ -7,6 +7,7 @@
 //! | [`trace`], [`maps`], [`load`], [`faults`] | agent; the apiserver passes calls on | `clusterctl why`, `bpf` and `drill` |
 //! | [`admin`], [`invites`], [`manifests`], [`policies`] | apiserver | `clusterctl` |
 //! | [`certificates`] | apiserver | agents |
+//! | [`reports`] | agent | the apiserver |
 
 pub mod fault_rules;
 pub mod policy_crds;
@@ -16,7 +17,7 @@ mod transit;
 pub use generated::landbridge::{
     admin::v1 as admin, faults::v1 as faults, invites::v1 as invites, load::v1 as load,
     manifests::v1 as manifests, maps::v1 as maps, node::v1 as node, policies::v1 as policies,
-    trace::v1 as trace, traffic::v1 as traffic,
+    reports::v1 as reports, trace::v1 as trace, traffic::v1 as traffic,
 };
 pub use prost_types::{FieldMask, Timestamp};
 

@@ -5,6 +5,8 @@
 //! - Every agent writes reports, and every agent and apiserver reads them. Measurements such as
 //!   round-trip times change constantly, so a report that differs only in measurements is delayed.
 //!   The delay grows with the size of the report and of the cluster.
+//! - In a large mesh, the store gets only a summary, and the apiserver asks for the rest when it
+//!   needs it (`docs/decisions/0017-report-summaries.md`).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -46,6 +48,14 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the agent waits at shutdown for the store to revoke the node report's lease.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The channel on which the latest report is offered to the metrics and to the apiserver.
+pub(crate) struct ReportOutlet {
+    /// The value is `None` while the node's state cannot be read.
+    pub(crate) latest: watch::Sender<Option<NodeReport>>,
+    /// Whether the apiserver can ask for the report. Without certificates, the agent's port is closed.
+    pub(crate) is_served: bool,
+}
+
 pub(crate) struct Reporter {
     client: KvClient,
     cluster: ClusterName,
@@ -54,8 +64,7 @@ pub(crate) struct Reporter {
     faults: FaultClient,
     sections: ReportSections,
     map_pressure: MapPressure,
-    /// The latest node report, for the metrics. `None` while the node's state cannot be read.
-    latest: watch::Sender<Option<NodeReport>>,
+    outlet: ReportOutlet,
     lease: Option<LeaseKeeper>,
     /// The last report in the store, and when it was written.
     written: Option<(NodeReport, Instant)>,
@@ -72,6 +81,7 @@ impl Reporter {
         node: &mut NodeContext<'_>,
         datapath: &OpenDatapath,
         map_pressure: MapPressure,
+        outlet: ReportOutlet,
     ) -> Self {
         let local = &node.settings.local;
 
@@ -83,7 +93,7 @@ impl Reporter {
             faults: datapath.faults.clone(),
             sections: std::mem::take(&mut node.report),
             map_pressure,
-            latest: watch::Sender::default(),
+            outlet,
             lease: None,
             written: None,
             drains: BTreeMap::new(),
@@ -94,7 +104,7 @@ impl Reporter {
     /// Returns a receiver for the latest node report, which is `None` while the node's state cannot
     /// be read.
     pub(crate) fn reports(&self) -> watch::Receiver<Option<NodeReport>> {
-        self.latest.subscribe()
+        self.outlet.latest.subscribe()
     }
 
     /// Publishes the node report until `stop` is cancelled, and then deletes the report from the
@@ -159,7 +169,7 @@ impl Reporter {
         report.datapath.faults = faults;
         report.drains.clone_from(&self.drains);
         self.sections.fill_in(&mut report);
-        self.latest.send_replace(Some(report.clone()));
+        self.outlet.latest.send_replace(Some(report.clone()));
         self.write_if_due(report).await;
     }
 
@@ -168,8 +178,13 @@ impl Reporter {
         // Nodes in larger clusters write their reports less often. Estimate the cluster size as
         // this node plus the nodes of its cluster to which it sends health probes.
         let cluster_size = 1 + report.paths.get(&self.cluster).map_or(0, BTreeMap::len);
-        report.limit_paths();
-        report.limit_services();
+        if self.outlet.is_served && report.needs_summary() {
+            report = report.summary();
+        } else {
+            report.limit_paths();
+            report.limit_services();
+        }
+
         if let Some((written, written_at)) = &self.written
             && !is_due(written, &report, written_at.elapsed(), cluster_size)
         {
@@ -202,7 +217,7 @@ impl Reporter {
             );
         }
         self.written = None;
-        self.latest.send_replace(None);
+        self.outlet.latest.send_replace(None);
     }
 
     async fn write(&mut self, report: &NodeReport) -> Result<(), ClientError> {
@@ -453,6 +468,39 @@ mod tests {
         let mut changed = written.clone();
         path(&mut changed).reachable = false;
         assert!(is_due(&written, &changed, Duration::from_secs(1), 1_000));
+    }
+
+    #[test]
+    fn a_summary_changes_only_when_something_fails_and_does_not_grow_with_the_mesh() {
+        let in_mesh = |cluster_count: usize| {
+            let mut report = report(10);
+            let paths = report.paths.pop_first().unwrap().1;
+            for number in 0..cluster_count {
+                let cluster = ClusterName::new(&format!("c{number}")).unwrap();
+                report.paths.insert(cluster.clone(), paths.clone());
+                report.datapath.synced.push(cluster);
+            }
+            report
+        };
+        let mut large = in_mesh(255);
+        assert!(large.needs_summary() && !in_mesh(16).needs_summary());
+
+        large.datapath.applied_revision += 1;
+        path(&mut large).round_trip_micros += 1;
+        assert_eq!(large.summary(), in_mesh(17).summary());
+
+        path(&mut large).reachable = false;
+        assert_eq!(large.summary().paths.len(), 1);
+
+        for path in large
+            .paths
+            .values_mut()
+            .flat_map(BTreeMap::values_mut)
+            .step_by(2)
+        {
+            path.reachable = false;
+        }
+        assert!(large.summary().encode().len() < 4_096);
     }
 
     #[test]

@@ -160,7 +160,10 @@ the node itself is down, the other nodes have already moved traffic away from it
 
 On Kubernetes, check `kubectl -n landbridge-system get pods -o wide`. On other hosts, check
 `systemctl status landbridge-agent`. The agent must also be able to reach the apiserver on port
-2379 (2479 on Kubernetes)."
+2379 (2479 on Kubernetes).
+
+In a large mesh, the apiserver asks each agent for the details of its report. If only these are
+missing, check that the apiserver can reach the node on TCP port 4244."
 
     AGENT_CERTIFICATES "M0303" Nodes "certificates of agents are renewed"
     "The agent renews its certificate after two thirds of its lifetime, and this certificate is

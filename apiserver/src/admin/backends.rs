@@ -25,7 +25,7 @@ impl AdminContext {
         reports: &BTreeMap<ObjectName, NodeReport>,
         traffic: &TrafficRecords,
     ) -> Result<Backends, AdminError> {
-        let unreachable = UnreachableNodes::new(reports);
+        let unreachable = UnreachableNodes::new(self.config.cluster(), reports);
         let mut backends = Backends::own(self.config.cluster(), services, &unreachable);
 
         // Map the name under which clusters share each global service to its name in this cluster.

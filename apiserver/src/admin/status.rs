@@ -10,6 +10,7 @@
 
 pub(super) mod collect;
 mod crashes;
+pub(super) mod details;
 mod drain_effects;
 mod edge;
 mod encryption;

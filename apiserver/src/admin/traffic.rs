@@ -37,6 +37,7 @@ use self::last_backends::{Part, ServiceState, failing_backends};
 use super::AdminContext;
 use super::error::AdminError;
 use super::status::collect::{reports, services};
+use super::status::details::add_details;
 use super::status::traffic::drain_status;
 use crate::store::{RecordView, has_record};
 
@@ -434,7 +435,8 @@ impl AdminContext {
         // Unreadable records are ignored here, because the cluster status lists them.
         let mut problems = Vec::new();
         let services = services(&self.store, &mut problems).await?;
-        let reports = reports(&self.store, &mut problems).await?;
+        let mut reports = reports(&self.store, &mut problems).await?;
+        add_details(&self.agents, &mut reports).await;
         let traffic = self.traffic().await?;
         let backends = self
             .backends(&peers.records, &services, &reports, &traffic)

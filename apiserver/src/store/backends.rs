@@ -144,46 +144,58 @@ impl Backends {
     }
 }
 
-/// How many local nodes report each result for the same target.
-#[derive(Clone, Copy, Default)]
-struct Votes {
-    unreachable: usize,
-    replying: usize,
-}
-
-/// The number of nodes that must fail to reach a node if not all nodes probe it. A single node may
-/// have a network problem of its own.
-const MIN_WITNESSES: usize = 2;
+/// The number of nodes that must fail to reach a node that only some local nodes probe. One or two
+/// may have a network problem of their own, and at least four check a node that has died.
+const MIN_WITNESSES: usize = 3;
 
 impl<'a> UnreachableNodes<'a> {
-    pub(crate) fn new(reports: &'a BTreeMap<ObjectName, NodeReport>) -> Self {
-        // A node name of `None` stands for all nodes of the target cluster.
-        let mut votes: BTreeMap<(&ClusterName, Option<&ObjectName>), Votes> = BTreeMap::new();
+    /// Evaluates the `reports` of the nodes of `own_cluster`. The result is the same for complete
+    /// reports and for their summaries.
+    pub(crate) fn new(
+        own_cluster: &ClusterName,
+        reports: &'a BTreeMap<ObjectName, NodeReport>,
+    ) -> Self {
+        let mut failures_by_cluster: BTreeMap<&ClusterName, usize> = BTreeMap::new();
+        let mut failures_by_node: BTreeMap<(&ClusterName, &ObjectName), usize> = BTreeMap::new();
         for report in reports.values() {
+            for cluster in &report.silent_clusters {
+                *failures_by_cluster.entry(cluster).or_default() += 1;
+            }
+
             for (cluster, paths) in &report.paths {
-                for (node, path) in paths {
-                    let node_votes = votes.entry((cluster, Some(node))).or_default();
-                    node_votes.unreachable += usize::from(!path.reachable);
-                    node_votes.replying += usize::from(path.is_replying());
+                let is_incomplete = report.sampling.applies_to(cluster, own_cluster)
+                    || report.omitted_paths.contains_key(cluster);
+                let reaches_none = !report.is_summary && paths.values().all(|path| !path.reachable);
+                if is_incomplete && reaches_none {
+                    *failures_by_cluster.entry(cluster).or_default() += 1;
+                    continue;
                 }
 
-                let is_incomplete =
-                    report.sampling.peers || report.omitted_paths.contains_key(cluster);
-                if is_incomplete && paths.values().all(|path| !path.reachable) {
-                    votes.entry((cluster, None)).or_default().unreachable += 1;
+                for (node, _) in paths.iter().filter(|(_, path)| !path.reachable) {
+                    *failures_by_node.entry((cluster, node)).or_default() += 1;
                 }
             }
         }
 
-        // In a large mesh, only a few local nodes probe each node, so their majority decides.
-        let is_sampled = reports.values().any(|report| report.sampling.peers);
+        // A node name of `None` stands for all nodes of a cluster.
+        let is_majority = |count: usize| count * 2 > reports.len();
         let mut nodes = Self::default();
-        for ((cluster, node), votes) in votes {
-            let has_majority = votes.unreachable * 2 > reports.len();
-            let has_majority_of_probers =
-                votes.unreachable >= MIN_WITNESSES && votes.unreachable > votes.replying;
-            if has_majority || (is_sampled && node.is_some() && has_majority_of_probers) {
-                nodes.0.entry(cluster).or_default().insert(node);
+        for (cluster, count) in &failures_by_cluster {
+            if is_majority(*count) {
+                nodes.0.entry(cluster).or_default().insert(None);
+            }
+        }
+
+        let sampling = reports.values().next().map(|report| report.sampling);
+        for ((cluster, node), count) in failures_by_node {
+            let cluster_failures = failures_by_cluster
+                .get(cluster)
+                .copied()
+                .unwrap_or_default();
+            let is_sampled = sampling.is_some_and(|it| it.applies_to(cluster, own_cluster));
+
+            if is_majority(count + cluster_failures) || (is_sampled && count >= MIN_WITNESSES) {
+                nodes.0.entry(cluster).or_default().insert(Some(node));
             }
         }
         nodes
@@ -226,14 +238,14 @@ mod tests {
             report.limit_paths();
             let reports = [(node(0), report)].into();
             assert_eq!(
-                UnreachableNodes::new(&reports).contains(&peer, &node(99)),
+                UnreachableNodes::new(&own_cluster(), &reports).contains(&peer, &node(99)),
                 replying == 0
             );
         }
     }
 
     #[test]
-    fn in_a_large_mesh_the_nodes_that_probe_a_node_decide() {
+    fn in_a_large_mesh_a_few_witnesses_suffice_unless_they_reach_nothing_there() {
         let peer = ClusterName::new("b").unwrap();
         let node = |number| ObjectName::new(&format!("node-{number}")).unwrap();
         let path = |reachable| PathReport {
@@ -242,22 +254,42 @@ mod tests {
             ..PathReport::default()
         };
 
-        for (failing, succeeding, is_unreachable) in [(1, 0, false), (2, 0, true), (2, 2, false)] {
+        // Each row has the number of witnesses among 20 nodes, and whether they reach another node.
+        let rows = [
+            (2, true, false),
+            (3, true, true),
+            (3, false, false),
+            (11, false, true),
+        ];
+        for (witness_count, reach_another, is_unreachable) in rows {
             let report = |number| {
-                let mut paths = BTreeMap::from([(node(0), path(true))]);
-                if number < failing + succeeding {
-                    paths.insert(node(1), path(number >= failing));
+                let is_witness = number < witness_count;
+                let mut paths = BTreeMap::from([(node(0), path(reach_another || !is_witness))]);
+                if is_witness {
+                    paths.insert(node(1), path(false));
                 }
 
                 let mut report = NodeReport::default();
                 report.paths.insert(peer.clone(), paths);
                 report.sampling.peers = true;
-                (node(number), report)
+                report
             };
-            let reports = (0..20).map(report).collect();
 
-            let verdict = UnreachableNodes::new(&reports).contains(&peer, &node(1));
-            assert_eq!(verdict, is_unreachable, "{failing} against {succeeding}");
+            for form in [NodeReport::clone, NodeReport::summary] {
+                let reports = (0..20).map(|number| (node(number), form(&report(number))));
+                let reports = reports.collect();
+
+                let nodes = UnreachableNodes::new(&own_cluster(), &reports);
+                assert_eq!(
+                    nodes.contains(&peer, &node(1)),
+                    is_unreachable,
+                    "{witness_count}"
+                );
+            }
         }
+    }
+
+    fn own_cluster() -> ClusterName {
+        ClusterName::new("a").unwrap()
     }
 }

@@ -16,6 +16,7 @@ use landbridge_kvstore_schema::{
 
 use super::super::AdminContext;
 use super::super::error::AdminError;
+use super::details::add_details;
 use super::response;
 use super::snapshot::{PeerSnapshot, StatusSnapshot};
 use crate::publish::problems_key;
@@ -42,7 +43,8 @@ impl AdminContext {
         let mut unreadable: Vec<String> = unreadable
             .map(|(key, error)| format!("cannot read the record {key}: {error}"))
             .collect();
-        let reports = reports(&self.store, &mut unreadable).await?;
+        let mut reports = reports(&self.store, &mut unreadable).await?;
+        add_details(&self.agents, &mut reports).await;
         let services = services(&self.store, &mut unreadable).await?;
 
         let states = self.peer_states.borrow().clone();
@@ -175,7 +177,8 @@ impl AdminContext {
     }
 }
 
-/// Reads each node's status report from the store. Unreadable reports are described in `problems`.
+/// Reads each node's status report from the store. In a large mesh, these are only
+/// [summaries](NodeReport::summary). Unreadable reports are described in `problems`.
 pub(in super::super) async fn reports(
     store: &KvClient,
     problems: &mut Vec<String>,

@@ -228,7 +228,7 @@ fn sync_problems(
     problems: &mut Vec<Problem>,
 ) {
     let is_missing = |name: &ClusterName, peer: &PeerSnapshot| {
-        peer.state.is_synced() && !report.datapath.synced.contains(name)
+        peer.state.is_synced() && !report.is_summary && !report.datapath.synced.contains(name)
     };
     for (cluster, _) in snapshot
         .peers
@@ -244,6 +244,19 @@ fn sync_problems(
 
 /// Adds the problems that agents report, and reports agents that run on unknown nodes.
 fn agent_report_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
+    let summaries = snapshot
+        .reports
+        .iter()
+        .filter(|(_, report)| report.is_summary);
+    let nodes_without_details: Vec<_> = summaries.map(|(node, _)| node).collect();
+    if !nodes_without_details.is_empty() {
+        let text = format!(
+            "{}: paths, sessions and counters are unknown, because the agent does not respond at port 4244",
+            describe_nodes(&nodes_without_details)
+        );
+        problems.push(Problem::new(&checks::AGENTS, text));
+    }
+
     // Report each problem once for all nodes that have it, because one bad object often makes every
     // agent report the same problem.
     let mut nodes_by_problem: BTreeMap<&Problem, Vec<&ObjectName>> = BTreeMap::new();

@@ -484,7 +484,7 @@ fn each_problem_is_reported() {
 
 /// Gives `shop/cart` a backend on each of the nodes n7, n8 and n9 of lyon.
 fn add_backends(snapshot: &mut StatusSnapshot) {
-    let unreachable = UnreachableNodes::new(&snapshot.reports);
+    let unreachable = UnreachableNodes::new(&snapshot.cluster, &snapshot.reports);
     let nodes = [7, 8, 9].map(|n| {
         node(
             &format!("n{n}"),

@@ -61,7 +61,7 @@ fn state(unreachable: &[&[&str]]) -> ServiceState {
         (node(&format!("a{number}")), report)
     };
     let reports = (1..).zip(unreachable).map(report).collect();
-    let unreachable = UnreachableNodes::new(&reports);
+    let unreachable = UnreachableNodes::new(&cluster("a"), &reports);
     let mut backends = Backends::own(&cluster("a"), &services, &unreachable);
     let nodes = [
         node_record("b1", "172.30.2.1", "10.2.1.0/24"),

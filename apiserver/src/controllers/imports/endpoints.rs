@@ -140,6 +140,9 @@ fn paths(key_value: &KeyValue) -> Option<(ObjectName, NodeReport)> {
     let NodeReport {
         mut paths,
         mut omitted_paths,
+        is_summary,
+        silent_clusters,
+        sampling,
         ..
     } = decoded(key_value)?;
     for path in paths.values_mut().flat_map(BTreeMap::values_mut) {
@@ -156,6 +159,9 @@ fn paths(key_value: &KeyValue) -> Option<(ObjectName, NodeReport)> {
         NodeReport {
             paths,
             omitted_paths,
+            is_summary,
+            silent_clusters,
+            sampling,
             ..NodeReport::default()
         },
     ))
@@ -211,7 +217,7 @@ impl EndpointFeeds {
             ..EndpointRecords::default()
         };
         let reports = self.reports.records().values().cloned().collect();
-        let unreachable = UnreachableNodes::new(&reports);
+        let unreachable = UnreachableNodes::new(&local_origin.keyspace.cluster, &reports);
 
         // The peers' records are read from their cached copies in the local store.
         let peer_origins = mesh.peers().filter_map(|(name, peer)| {

@@ -20,6 +20,8 @@ use crate::{
 /// The agent rewrites the report when the node's state changes. Measurements such as round-trip
 /// times are refreshed less often. The report has a lease, so that it expires when the agent stops.
 ///
+/// In a large mesh, the store gets only a [summary](NodeReport::summary).
+///
 /// Some sections are flattened, because older versions expect their fields at the top level of the
 /// JSON object.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -27,6 +29,13 @@ use crate::{
 pub struct NodeReport {
     /// Version of the agent.
     pub version: String,
+    /// Whether most fields were left out, and have to be requested from the agent.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_summary: bool,
+    /// The clusters in which no probed node is reachable. Only a summary has this list, in place of
+    /// the paths to these clusters.
+    #[serde(skip_serializing_if = "is_default")]
+    pub silent_clusters: BTreeSet<ClusterName>,
     #[serde(flatten)]
     pub datapath: DatapathReport,
     #[serde(flatten)]
@@ -595,6 +604,54 @@ impl MapUsage {
 impl LandbridgeRecord for NodeReport {}
 
 impl NodeReport {
+    /// Whether the mesh is so large that the store should get only the [summary](Self::summary).
+    /// The whole report has entries for each cluster, and changes with many events in the mesh.
+    pub fn needs_summary(&self) -> bool {
+        const MAX_CLUSTERS: usize = 16;
+
+        let cluster_count = self.paths.len().max(self.datapath.synced.len());
+        self.sampling.peers || cluster_count > MAX_CLUSTERS
+    }
+
+    /// Returns the part of the report that apiservers follow continuously: credentials, network
+    /// settings, drains, problems and unreachable nodes. It has no measurements, and nothing about
+    /// clusters that are healthy.
+    #[must_use]
+    pub fn summary(&self) -> Self {
+        const MAX_PATHS: usize = 32;
+
+        let mut summary = Self {
+            version: self.version.clone(),
+            is_summary: true,
+            sampling: self.sampling,
+            network: self.network.clone(),
+            credentials: self.credentials.clone(),
+            problems: self.problems.clone(),
+            drains: self.drains.clone(),
+            ..Self::default()
+        };
+
+        // A node that has not replied yet says nothing about its cluster.
+        let mut room = MAX_PATHS;
+        for (cluster, paths) in &self.paths {
+            let unreachable = paths.iter().filter(|(_, path)| !path.reachable);
+            if unreachable.clone().next().is_none() {
+                continue;
+            }
+            if !paths.values().any(PathReport::is_replying) {
+                summary.silent_clusters.insert(cluster.clone());
+                continue;
+            }
+
+            for (node, _) in unreachable.take(room) {
+                let listed_paths = summary.paths.entry(cluster.clone()).or_default();
+                listed_paths.insert(node.clone(), PathReport::default());
+                room -= 1;
+            }
+        }
+        summary
+    }
+
     /// Keeps the report small by trimming its health probe results if they cover more than 64
     /// nodes.
     ///
