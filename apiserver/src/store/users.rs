@@ -78,16 +78,19 @@ pub fn access_rules<'a>(
         }
         grants.push(user_grant);
     }
-    AccessRules::ByUser(grants)
+    AccessRules::ByUser(grants.into())
 }
 
 /// Returns the store's access rules for startup, which admit only the apiserver itself. No other
 /// client can be trusted until the list of revoked certificate keys has been read.
 pub fn rules_at_start(cluster: &ClusterName, apiserver_key: &ClientKey) -> AccessRules {
-    AccessRules::ByUser(vec![Grant {
-        only_key: Some(apiserver_key.fingerprint),
-        ..grant(cluster, &User::Admin)
-    }])
+    AccessRules::ByUser(
+        vec![Grant {
+            only_key: Some(apiserver_key.fingerprint),
+            ..grant(cluster, &User::Admin)
+        }]
+        .into(),
+    )
 }
 
 /// Returns the key ranges that `user` may read and write in the store of `cluster`.

@@ -20,6 +20,8 @@ pub(crate) use authorizer::{Authorizer, Identity, PermissionChanges};
 pub(crate) use credentials::Credentials;
 pub use permissions::Permissions;
 
+use std::collections::BTreeMap;
+
 use landbridge_kvstore_store::KeyRange;
 use tokio::sync::watch;
 
@@ -61,7 +63,28 @@ pub enum AccessRules {
     /// Access control is disabled, so every client may perform every operation.
     Open,
     /// Users are identified by the common name of their certificate, and may do what is granted to them.
-    ByUser(Vec<Grant>),
+    ByUser(Grants),
+}
+
+/// The grants of all users. Each agent of a cluster is a user, and all of them are checked again
+/// whenever a node joins, so finding one must not take longer in a large cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Grants(BTreeMap<String, Vec<Grant>>);
+
+impl Grants {
+    fn of(&self, user: &str) -> &[Grant] {
+        self.0.get(user).map_or(&[], Vec::as_slice)
+    }
+}
+
+impl From<Vec<Grant>> for Grants {
+    fn from(grants: Vec<Grant>) -> Self {
+        let mut by_user: BTreeMap<String, Vec<Grant>> = BTreeMap::new();
+        for grant in grants {
+            by_user.entry(grant.user.clone()).or_default().push(grant);
+        }
+        Self(by_user)
+    }
 }
 
 /// The permissions granted to one user. Several grants for the same user are combined.
@@ -116,7 +139,7 @@ impl AccessRules {
         let user = user
             .filter(|user| !user.is_empty())
             .ok_or(AccessError::Anonymous)?;
-        let grants: Vec<&Grant> = grants.iter().filter(|grant| grant.user == user).collect();
+        let grants = grants.of(user);
         if grants.is_empty() {
             return Err(AccessError::Denied);
         }
@@ -140,8 +163,7 @@ impl AccessRules {
             return false;
         };
 
-        let mut user_grants = grants.iter().filter(|grant| grant.user == user);
-        user_grants.any(|grant| {
+        grants.of(user).iter().any(|grant| {
             grant.revoked.contains(key) || grant.only_key.is_some_and(|only_key| only_key != *key)
         })
     }

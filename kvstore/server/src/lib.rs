@@ -37,7 +37,7 @@ mod transport;
 pub mod wal;
 mod watching_users;
 
-pub use access::{Access, AccessRules, AuthOptions, Grant, KeyFingerprint};
+pub use access::{Access, AccessRules, AuthOptions, Grant, Grants, KeyFingerprint};
 pub use auth_token::{AuthToken, AuthTokenError};
 pub use compaction::CompactionMode;
 pub use engine::backup;

@@ -13,8 +13,9 @@ use crate::auth_token::AuthToken;
 use crate::engine::Engine;
 
 /// Maximum number of users in the permission cache. A limit is needed because every certificate
-/// that the CA signs can name a new user.
-const MAX_CACHED_USERS: usize = 4096;
+/// that the CA signs can name a new user. It has room for the agents of the largest cluster, with two
+/// certificates each.
+const MAX_CACHED_USERS: usize = 16_384;
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 struct User {

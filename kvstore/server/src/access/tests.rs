@@ -16,7 +16,7 @@ fn grant(user: &str, read: &[KeyRange], write: &[KeyRange]) -> Grant {
 }
 
 fn reader_of(ranges: &[KeyRange]) -> Permissions {
-    AccessRules::ByUser(vec![grant("u", ranges, &[])])
+    AccessRules::ByUser(vec![grant("u", ranges, &[])].into())
         .of(Some("u"))
         .unwrap()
 }
@@ -28,7 +28,7 @@ fn only_users_with_a_grant_have_permissions() {
         root: true,
         ..Grant::default()
     };
-    let rules = AccessRules::ByUser(vec![root, grant("u", &[], &[])]);
+    let rules = AccessRules::ByUser(vec![root, grant("u", &[], &[])].into());
     assert_eq!(rules.of(None), Err(AccessError::Anonymous));
     assert_eq!(rules.of(Some("")), Err(AccessError::Anonymous));
     assert_eq!(rules.of(Some("roo")), Err(AccessError::Denied));
@@ -74,7 +74,8 @@ fn an_empty_range_needs_permission_for_its_first_key() {
 
 #[test]
 fn a_transaction_needs_permission_for_all_of_its_operations() {
-    let rules = AccessRules::ByUser(vec![grant("u", &[range("r", "s")], &[range("w", "x")])]);
+    let rules =
+        AccessRules::ByUser(vec![grant("u", &[range("r", "s")], &[range("w", "x")])].into());
     let user = rules.of(Some("u")).unwrap();
     let put = |key: &'static str, prev_kv| {
         Op::Put(PutRequest {

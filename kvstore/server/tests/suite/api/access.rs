@@ -25,6 +25,10 @@ fn grant(user: &str, read: &[&str], write: &[&str]) -> Grant {
 
 /// `root` may do everything, `reader` reads `r/`, `writer` reads `r/` and writes `w/`.
 fn rules() -> AccessRules {
+    AccessRules::ByUser(grants().into())
+}
+
+fn grants() -> Vec<Grant> {
     let root = Grant {
         root: true,
         ..grant("root", &[], &[])
@@ -35,12 +39,12 @@ fn rules() -> AccessRules {
         read: vec![rest, half],
         ..grant("reader", &[], &[])
     };
-    AccessRules::ByUser(vec![
+    vec![
         root,
         reader,
         grant("writer", &["r/"], &[]),
         grant("writer", &[], &["w/"]),
-    ])
+    ]
 }
 
 struct Setup {
@@ -358,11 +362,13 @@ async fn a_watch_needs_permission_for_its_range_and_ends_without_it() {
         read: vec![KeyRange::Single("r/a".into())],
         ..grant("reader", &[], &[])
     };
-    let AccessRules::ByUser(mut grants) = rules() else {
-        unreachable!("users have rights")
-    };
+    let mut grants = grants();
     grants[1] = narrower;
-    setup.ours.access.send(AccessRules::ByUser(grants)).unwrap();
+    setup
+        .ours
+        .access
+        .send(AccessRules::ByUser(grants.into()))
+        .unwrap();
     let ended = watch.next().await;
     assert_eq!(
         (ended.watch_id, ended.canceled, &ended.cancel_reason[..]),

@@ -130,7 +130,9 @@ async fn events_stop_when_the_permission_ends() {
         1,
         "a large response ends after one revision"
     );
-    ours.access.send(AccessRules::ByUser(Vec::new())).unwrap();
+    ours.access
+        .send(AccessRules::ByUser(Vec::new().into()))
+        .unwrap();
     let mut events = 1;
     let end = loop {
         let response = watch.next().await;

@@ -316,7 +316,7 @@ async fn a_watch_in_json_has_one_response_per_line() {
 #[tokio::test]
 async fn the_gateway_checks_permissions_and_health_needs_none() {
     let ca = Ca::new("ours");
-    let ours = TestStore::start(AccessRules::ByUser(Vec::new()), None).await;
+    let ours = TestStore::start(AccessRules::ByUser(Vec::new().into()), None).await;
     let endpoint = ours.endpoint("http");
     let refused = post(&endpoint, "/v3/kv/range", r#"{"key":"YQ=="}"#).await;
     let text = "etcdserver: user name is empty";

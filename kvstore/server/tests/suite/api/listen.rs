@@ -261,7 +261,7 @@ async fn a_certificate_identifies_the_user_only_if_configured() {
             clients,
             ..ca.server_files().into()
         };
-        let rules = AccessRules::ByUser(vec![root.clone()]);
+        let rules = AccessRules::ByUser(vec![root.clone()].into());
         let server = start(dir.path(), &["https://127.0.0.1:0"], Some(tls), rules)
             .await
             .unwrap();
