@@ -21,6 +21,7 @@ pub(crate) mod failover;
 pub(crate) mod frontends;
 pub(crate) mod host_ports;
 pub(crate) mod nearest_backends;
+mod node_index;
 pub(crate) mod node_ports;
 mod other_ports;
 pub(crate) mod outliers;
@@ -53,13 +54,14 @@ use crate::records::{Records, RemoteService};
 use crate::services::backend_selection::{Candidate, Candidates, Location, Member};
 use crate::services::failover::{Health, level};
 use crate::services::nearest_backends::Place;
+use crate::services::node_index::NodeIndex;
 use crate::services::outliers::{BackendId, CalledService};
 use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::SlowStart;
 use crate::services::traffic::Traffic;
 use crate::{FullMap, LocalNode, MapLimits, PathQuality, Problem, Reachability, ServiceSpec};
 
-pub(crate) use changes::{ChangedFrontends, ServicesInMaps};
+pub(crate) use changes::{ChangedFrontends, ServicesInMaps, node_ports_of};
 
 /// Overview of a service of this cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -187,6 +189,7 @@ impl<'a> Services<'a> {
         let mut rejected_backends = RejectedBackends::default();
         let mut failovers = BTreeMap::new();
         let mut without_backends = BTreeSet::new();
+        let mut node_index = NodeIndex::default();
 
         // Stop ramping up traffic (slow start) for services that do not fit into the maps. Nothing
         // advances their ramp-up, so its next step would be overdue forever.
@@ -198,6 +201,7 @@ impl<'a> Services<'a> {
                     rejected_backends.add(cluster, name, address);
                 });
             problems.extend(self.other_ports(name, service));
+            node_index.set(ids[name], candidates.nodes());
 
             let select_backends = |frontend: &frontends::Frontend<'_>| {
                 let settings = ServiceSettings {
@@ -239,7 +243,7 @@ impl<'a> Services<'a> {
             .into_iter()
             .map(|(name, id)| (name.clone(), id))
             .collect();
-        let mut in_maps = ServicesInMaps::new(services, self.reserved, ids, free_room);
+        let mut in_maps = ServicesInMaps::new(services, self.reserved, ids, node_index, free_room);
         in_maps.failovers = failovers;
         in_maps.without_backends = without_backends;
         (all_specs, sources, problems, in_maps)

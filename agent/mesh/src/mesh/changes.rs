@@ -5,7 +5,7 @@
 //! |---|---|
 //! | address of a pod on another node | its entry in the ipcache |
 //! | backends of a service, or their shares in a slow start | its frontends |
-//! | service with cluster IPs only | its frontends |
+//! | service with only cluster IPs and node ports | its frontends |
 //! | identity that no rule of this node selects, and no pod of this node has | nothing |
 //! | other identity, policy, or pod of this node | the rules of this node |
 //! | other node | its entries, its pods, the services with backends there, and the rules of this node |
@@ -38,6 +38,8 @@ pub(super) struct Changes {
     /// Whether the pods of this node, or anything that their policy rules depend on, have changed.
     pub(super) policies: bool,
     pub(super) all_services: bool,
+    /// Whether the health of a node of this cluster has changed, on which announcements depend.
+    pub(super) local_health: bool,
     /// Addresses whose ipcache entry may have changed.
     pub(super) addresses: BTreeSet<IpAddr>,
     /// The addresses that may have moved to a different node. Services with backends at these
@@ -93,12 +95,15 @@ impl Mesh {
     pub(super) fn note_reachability(&mut self, next: &Reachability) {
         let previous = &self.observed.reachability;
         let nodes = previous.unreachable.symmetric_difference(&next.unreachable);
+        let nodes = nodes.filter(|node| previous.is_reachable(node) != next.is_reachable(node));
         let clusters = previous
             .down_clusters
             .symmetric_difference(&next.down_clusters);
 
-        let affected_clusters = nodes.map(|node| &node.cluster).chain(clusters);
-        self.note_paths(&affected_clusters.cloned().collect());
+        let nodes = nodes.cloned().collect();
+        let clusters = clusters.cloned().collect();
+        self.note_node_health(&nodes);
+        self.note_cluster_health(&clusters);
     }
 
     /// Marks the affected services for recomputation if the quality of the path to a node has
@@ -121,18 +126,28 @@ impl Mesh {
             .map(|(cluster, _)| cluster)
             .filter(|cluster| state(previous, cluster) != state(next, cluster));
 
-        self.note_paths(
-            &nodes
-                .map(|node| &node.cluster)
-                .chain(clusters)
-                .cloned()
-                .collect(),
-        );
+        let nodes = nodes.cloned().collect();
+        let clusters = clusters.cloned().collect();
+        self.note_node_health(&nodes);
+        self.note_cluster_health(&clusters);
+    }
+
+    /// Marks for recomputation the services that have backends on `nodes`.
+    fn note_node_health(&mut self, nodes: &BTreeSet<NodeRef>) {
+        let Some(changes) = &mut self.changes else {
+            return;
+        };
+
+        for node in nodes {
+            let services = self.caches.services_in_maps.services_on(node);
+            changes.services.extend(services.cloned());
+            changes.local_health |= node.cluster == self.local.cluster;
+        }
     }
 
     /// Marks for recomputation the services that depend on the network paths to the nodes of
     /// `clusters`.
-    fn note_paths(&mut self, clusters: &BTreeSet<ClusterName>) {
+    fn note_cluster_health(&mut self, clusters: &BTreeSet<ClusterName>) {
         let Some(changes) = &mut self.changes else {
             return;
         };

@@ -24,7 +24,8 @@ use landbridge_kvstore_schema::{HostPort, IpOrPrefix, IpPrefix, LocalService, Na
 use super::{Changes, Mesh};
 use crate::nodes::ipcache;
 use crate::nodes::topology::Topology;
-use crate::services::ChangedFrontends;
+use crate::services::node_ports::node_port_keys;
+use crate::services::{ChangedFrontends, node_ports_of};
 use crate::{MapContents, MapWrite, MeshNode, NodeRef, Problem};
 
 /// The result of one computation of the map contents by [`Mesh::pass`].
@@ -234,6 +235,7 @@ impl Mesh {
         let has_parts = !changes.nodes.is_empty()
             || changes.policies
             || changes.all_services
+            || changes.local_health
             || services.any(depends_on_local_backends);
         if has_parts {
             PassScope::Parts
@@ -428,6 +430,40 @@ impl Mesh {
         changed_frontends
     }
 
+    /// Whether a new or removed node port has the number of a host port, over which it has priority.
+    fn may_displace_host_port(&self, changes: &Changes) -> bool {
+        let host_ports = &self.caches.last_pass.host_ports;
+        let is_host_port = |port| host_ports.iter().any(|(.., other)| other.host_port == port);
+
+        changes.redefined.iter().any(|(name, old_service)| {
+            let versions = old_service.iter().chain(self.records.services.get(name));
+            versions.flat_map(node_ports_of).any(is_host_port)
+        })
+    }
+
+    /// Marks the addresses of the cluster's nodes in the service map when the first node port
+    /// appears. Returns `None` if all services have to be recomputed, because the last one is gone.
+    fn follow_first_and_last_node_port(
+        &self,
+        topology: &Topology,
+        actual: &MapContents,
+        difference: &mut Difference,
+    ) -> Option<()> {
+        let had_node_ports = node_port_keys(&actual.services).next().is_some();
+        let has_unchanged_node_ports = node_port_keys(&actual.services)
+            .any(|key| !difference.actual.services.contains_key(key));
+        let has_node_ports = has_unchanged_node_ports
+            || node_port_keys(&difference.desired.services)
+                .next()
+                .is_some();
+
+        if has_node_ports && !had_node_ports {
+            let marks = self.node_marks(topology.local_nodes(), &difference.desired.services);
+            difference.desired.services.extend(marks);
+        }
+        (has_node_ports || !had_node_ports).then_some(())
+    }
+
     /// Adds the desired and actual frontends of the changed services to `difference`. Returns `None`
     /// if all services have to be recomputed.
     fn compute_changed_services(
@@ -438,6 +474,10 @@ impl Mesh {
         difference: &mut Difference,
     ) -> Option<()> {
         if !changes.services.is_empty() && self.serves() {
+            if self.may_displace_host_port(changes) {
+                return None;
+            }
+
             let ChangedFrontends {
                 frontends,
                 removed,
@@ -451,6 +491,8 @@ impl Mesh {
                 .filter_map(|key| Some((*key, actual.services.get(key)?.clone())));
             difference.actual.services.extend(existing);
             difference.desired.services.extend(frontends);
+
+            self.follow_first_and_last_node_port(topology, actual, difference)?;
         }
 
         // Host ports use the space that services leave in the map. If the number of frontends

@@ -162,6 +162,13 @@ const fn family(is_ipv4: bool) -> usize {
 }
 
 impl Candidates<'_> {
+    /// Returns the node of each backend, as far as it is known.
+    pub(crate) fn nodes(&self) -> impl Iterator<Item = &NodeRef> {
+        self.backends
+            .iter()
+            .filter_map(|backend| backend.node.as_ref())
+    }
+
     /// Applies slow start, which reduces the traffic of backends that have just become healthy.
     pub(crate) fn start_slowly(&mut self, shares: &BTreeMap<IpAddr, u32>) {
         for backend in &mut self.backends {

@@ -2,15 +2,17 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{Address, ServiceKey};
 use landbridge_kvstore_schema::{ExternalAccess, FailoverReport, LocalService, NamespacedName};
 
 use super::{Services, failover, first_id, has_no_backends, next_id, settings_of, take_room};
 use crate::services::frontends::{self, frontends_of};
+use crate::services::node_index::NodeIndex;
 use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::SlowStart;
-use crate::{MapLimits, ServiceSpec};
+use crate::{MapLimits, NodeRef, ServiceSpec};
 
 type Frontends = BTreeMap<ServiceKey, ServiceSpec>;
 
@@ -18,7 +20,10 @@ type Frontends = BTreeMap<ServiceKey, ServiceSpec>;
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ServicesInMaps {
     ids: BTreeMap<NamespacedName, u32>,
-    used_ids: BTreeSet<u32>,
+    names: BTreeMap<u32, NamespacedName>,
+    node_index: NodeIndex,
+    /// A reference count for each node port that services use.
+    node_ports: BTreeMap<NonZeroU16, usize>,
     /// A reference count for each IP that services use as a cluster IP or external address.
     declared: BTreeMap<IpAddr, usize>,
     external: BTreeSet<IpAddr>,
@@ -53,6 +58,7 @@ impl ServicesInMaps {
         services: &BTreeMap<NamespacedName, LocalService>,
         reserved: ReservedPorts<'_>,
         ids: BTreeMap<NamespacedName, u32>,
+        node_index: NodeIndex,
         room: Option<MapLimits>,
     ) -> Self {
         let external = || {
@@ -69,10 +75,17 @@ impl ServicesInMaps {
             *declared.entry(address.to_canonical()).or_default() += 1;
         }
 
+        let mut node_ports = BTreeMap::new();
+        for port in services.values().flat_map(node_ports_of) {
+            *node_ports.entry(port).or_default() += 1;
+        }
+
         let holders = frontends::holders(services, reserved).into_iter();
         Self {
-            used_ids: ids.values().copied().collect(),
+            names: ids.iter().map(|(name, id)| (*id, name.clone())).collect(),
             ids,
+            node_index,
+            node_ports,
             declared,
             external: external().copied().collect(),
             holders: holders
@@ -87,6 +100,15 @@ impl ServicesInMaps {
     /// [`ServiceSettings::service`](landbridge_bpf_maps::ServiceSettings::service).
     pub(crate) fn ids(&self) -> &BTreeMap<NamespacedName, u32> {
         &self.ids
+    }
+
+    /// Returns the services with a backend on `node`, and rarely some more.
+    pub(crate) fn services_on(
+        &self,
+        node: &NodeRef,
+    ) -> impl Iterator<Item = &NamespacedName> + use<'_> {
+        let ids = self.node_index.services_on(node);
+        ids.filter_map(|id| self.names.get(&id))
     }
 
     /// Returns the cluster IPs and external addresses of all services.
@@ -104,7 +126,8 @@ impl ServicesInMaps {
     }
 
     /// Removes a service in an incremental update. Returns `None` if all services must be
-    /// recomputed instead, because another service may take over the freed address or ID.
+    /// recomputed instead, because another service may take over the freed address, node port
+    /// or ID.
     fn remove(
         &mut self,
         name: &NamespacedName,
@@ -114,8 +137,13 @@ impl ServicesInMaps {
         let id = self
             .ids
             .remove(name)
-            .filter(|id| !self.used_ids.contains(&next_id(*id)))?;
-        self.used_ids.remove(&id);
+            .filter(|id| !self.names.contains_key(&next_id(*id)))?;
+        self.names.remove(&id);
+        self.node_index.remove(id);
+
+        for port in node_ports_of(service) {
+            self.node_ports.remove(&port).filter(|count| *count == 1)?;
+        }
         for address in &service.addresses {
             self.declared
                 .remove(&address.to_canonical())
@@ -138,12 +166,18 @@ impl ServicesInMaps {
 
     /// Adds a service in an incremental update, and returns its frontends, whose backends are not
     /// selected yet. Returns `None` if all services must be recomputed instead, because another
-    /// service has the same address or ID, or because the BPF maps are full.
+    /// service has the same address, node port or ID, or because the BPF maps are full.
     fn add(&mut self, name: &NamespacedName, service: &LocalService) -> Option<Frontends> {
         let id = first_id(name);
-        if !self.used_ids.insert(id) {
+        if self.names.insert(id, name.clone()).is_some() {
             return None;
         }
+        for port in node_ports_of(service) {
+            if self.node_ports.insert(port, 1).is_some() {
+                return None;
+            }
+        }
+
         self.ids.insert(name.clone(), id);
         if service
             .addresses
@@ -189,7 +223,7 @@ impl Services<'_> {
             let Some(old_service) = old_service else {
                 continue;
             };
-            in_maps.remove(name, self.with_cluster_ips_only(old_service)?, actual)?;
+            in_maps.remove(name, self.if_self_contained(old_service)?, actual)?;
             changes
                 .removed
                 .extend(frontends_of(old_service).map(|frontend| frontend.key));
@@ -197,7 +231,7 @@ impl Services<'_> {
 
         for (name, service) in changed {
             let added = if redefined.contains_key(name) {
-                Some(in_maps.add(name, self.with_cluster_ips_only(service)?)?)
+                Some(in_maps.add(name, self.if_self_contained(service)?)?)
             } else {
                 None
             };
@@ -207,11 +241,17 @@ impl Services<'_> {
         Some(changes)
     }
 
-    /// Returns the service if it can be added or removed incrementally, which requires that all of
-    /// its frontends are cluster IPs and that none can collide with a host port.
-    fn with_cluster_ips_only<'s>(&self, service: &'s LocalService) -> Option<&'s LocalService> {
+    /// Returns the service if it can be added or removed incrementally. That requires that all of its
+    /// frontends are cluster IPs or ordinary node ports, and that none is at a node's address.
+    fn if_self_contained<'s>(&self, service: &'s LocalService) -> Option<&'s LocalService> {
+        let range = self.reserved.ports.node_ports;
+        let is_unusual_node_port = |key: ServiceKey| {
+            let port = u16::from_be_bytes(key.port);
+            key.is_node_port() && (!range.contains(port) || self.reserved.keeps(service, &key))
+        };
+
         let has_others = service.external != ExternalAccess::default()
-            || service.ports.iter().any(|port| port.node_port.is_some())
+            || frontends_of(service).any(|frontend| is_unusual_node_port(frontend.key))
             || service
                 .addresses
                 .iter()
@@ -239,6 +279,7 @@ impl Services<'_> {
             changes.has_problems = true;
         });
         changes.has_problems |= self.other_ports(name, service).next().is_some();
+        in_maps.node_index.set(id, candidates.nodes());
 
         let mut new_specs = Frontends::new();
         for frontend in frontends_of(service) {
@@ -277,6 +318,12 @@ impl Services<'_> {
         changes.frontends.extend(new_specs);
         Some(())
     }
+}
+
+/// Returns the distinct node ports of a service.
+pub(crate) fn node_ports_of(service: &LocalService) -> BTreeSet<NonZeroU16> {
+    let ports = service.ports.iter();
+    ports.filter_map(|port| port.node_port).collect()
 }
 
 fn give_back_room(spec: &ServiceSpec, room: &mut MapLimits) {

@@ -18,6 +18,23 @@ pub(crate) const LOCALHOSTS: [IpAddr; 2] = [
     IpAddr::V6(Ipv6Addr::LOCALHOST),
 ];
 
+/// Returns the frontends in `services` that are node ports.
+pub(crate) fn node_port_keys(
+    services: &BTreeMap<ServiceKey, ServiceSpec>,
+) -> impl Iterator<Item = &ServiceKey> {
+    // Keys are sorted by address first, and node ports have a wildcard address for each family.
+    [ServiceKey::NODE_PORT, ServiceKey::NODE_PORT6]
+        .into_iter()
+        .flat_map(|address| {
+            let first = ServiceKey {
+                address,
+                ..ServiceKey::default()
+            };
+            let later_keys = services.range(first..).map(|(key, _)| key);
+            later_keys.take_while(move |key| key.address == address)
+        })
+}
+
 /// Returns the service map entries that enable node ports at `localhosts` and at the addresses of
 /// the `nodes` that belong to `cluster`. Returns no entries if no service has a `NodePort`.
 pub(crate) fn node_marks<'a>(
@@ -26,7 +43,7 @@ pub(crate) fn node_marks<'a>(
     localhosts: &[IpAddr],
     services: &BTreeMap<ServiceKey, ServiceSpec>,
 ) -> BTreeMap<ServiceKey, ServiceSpec> {
-    if !services.keys().any(|key| *key == key.as_node_port()) {
+    if node_port_keys(services).next().is_none() {
         return BTreeMap::new();
     }
 

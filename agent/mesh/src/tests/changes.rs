@@ -13,7 +13,7 @@ use proptest::sample::Index;
 
 use super::fixture::*;
 use super::record_order::KEYS;
-use crate::{MapContents, MapLimits, Mesh, NodeChange, Pass, PassScope};
+use crate::{MapContents, MapLimits, MapWrite, Mesh, NodeChange, Pass, PassScope};
 
 const HTTP: Port = ("http", Protocol::Tcp, 80);
 /// A label that identities leave out.
@@ -447,7 +447,7 @@ fn usual_changes_do_not_compute_everything() {
                 "shop/web",
                 &with_node_port(service("10.96.0.12", &[])),
             )),
-            Parts,
+            Entries,
         ),
         (Change::Pods(vec![("10.1.1.9", "shop/cart")]), Parts),
         (Change::Put(allow_cidr("192.0.2.0/24")), Parts),
@@ -460,6 +460,36 @@ fn usual_changes_do_not_compute_everything() {
         assert_eq!(pass(&mut mesh, &mut actual), scope, "{change:?}");
         assert_ne!(actual, before, "{change:?}");
     }
+}
+
+#[test]
+fn the_health_of_a_node_affects_only_the_services_with_backends_there() {
+    let services = [
+        ("near", "10.96.0.10", "10.1.1.8"),
+        ("far", "10.96.0.11", "10.1.2.9"),
+    ];
+    let (mut mesh, mut actual) = with_cart(services.map(|(name, address, backend)| {
+        local_service(
+            &format!("shop/{name}"),
+            &service(address, &[backend, "10.1.1.7"]),
+        )
+    }));
+
+    // A service that was recomputed would be repaired.
+    let tampered_key = *actual.services.keys().next().unwrap();
+    actual
+        .services
+        .get_mut(&tampered_key)
+        .unwrap()
+        .backends
+        .clear();
+
+    mesh.set_reachability(&unreachable(&[("a", "a2")]));
+    let writes = mesh.pass(&actual).writes;
+    assert!(
+        matches!(writes[..], [MapWrite::SetService(key, _)] if key != tampered_key),
+        "{writes:?}"
+    );
 }
 
 #[test]
