@@ -244,6 +244,9 @@ impl Mesh {
             .map(|backend| backend.cluster)
             .collect();
 
+        let mut policies = Policies::default();
+        policies.inherit_rule_sets(actual);
+
         Self {
             records: StoreRecords::new(&local),
             observed: Observations {
@@ -251,7 +254,7 @@ impl Mesh {
                 ..Observations::default()
             },
             caches: Caches::default(),
-            policies: Policies::default(),
+            policies,
             hosts: Hosts::new(actual),
             encryption: Encryption::new(
                 local.cluster.clone(),
@@ -274,6 +277,12 @@ impl Mesh {
     #[cfg(test)]
     pub(crate) const fn settings_mut(&mut self) -> &mut MeshSettings {
         &mut self.settings
+    }
+
+    /// Lets a test treat a mesh that a shared fixture has built as that of a restarted agent.
+    #[cfg(test)]
+    pub(crate) fn inherit_rule_sets(&mut self, actual: &MapContents) {
+        self.policies.inherit_rule_sets(actual);
     }
 
     /// Resumes the slow starts that were in progress before the agent restarted.

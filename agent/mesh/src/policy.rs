@@ -38,6 +38,7 @@ mod budget;
 pub(crate) mod cidr_identities;
 mod explanation;
 mod hosts;
+pub(crate) mod identity_updates;
 mod merger;
 mod name;
 mod named_ports;
@@ -68,7 +69,7 @@ use landbridge_kvstore_schema::{
 
 use crate::nodes::topology::Topology;
 use crate::records::{IpOwner, Records, own_record};
-use crate::{FullMap, LocalNode, MapLimits, Problem};
+use crate::{FullMap, LocalNode, MapContents, MapLimits, Problem};
 
 pub use explanation::{PolicyExplanation, PolicyLookup, PolicyMatch};
 pub(crate) use hosts::HOST;
@@ -150,6 +151,10 @@ pub(crate) struct Policies {
     pub(crate) cidr_identities: CidrIdentities,
     pub(crate) authentication: Authentication,
     rule_sets: RuleSets,
+    /// The rule sets of each group of local pods, as of the last [`Policies::rule_sets_of`].
+    assigned: BTreeMap<Subject, EndpointRules>,
+    /// How many entries [identity updates](identity_updates) may still add to the policy map.
+    spare_entries: usize,
     /// The identities that the policy map lists for each cluster, so that the datapath can tell
     /// them from unknown identities. A cluster has this list only if a rule denies its unknown
     /// pods.
@@ -224,6 +229,21 @@ pub(crate) struct EndpointRules {
 }
 
 impl Policies {
+    /// Lets the rule sets that a previous agent has left in the `actual` maps keep their IDs.
+    pub(crate) fn inherit_rule_sets(&mut self, actual: &MapContents) {
+        self.rule_sets = RuleSets::inheriting(actual);
+    }
+
+    /// Returns the desired value of one entry of a rule set in the policy map.
+    pub(crate) fn entry(&self, key: &PolicyKey) -> Option<PolicyEntry> {
+        self.rule_sets.entry(key)
+    }
+
+    /// Whether any rule lists the addresses of pods, which count only if their node is known.
+    pub(crate) fn list_addresses(&self) -> bool {
+        !self.by_address.is_empty()
+    }
+
     /// Returns the identity, named ports and labels from which the last [`Policies::rule_sets_of`]
     /// call computed a pod's policy rules.
     pub(crate) fn subject(&self, pod: &NamespacedName) -> Option<&Subject> {
@@ -341,22 +361,35 @@ impl Policies {
     }
 
     /// Updates the labels of an identity of `cluster`; `None` means that the identity was deleted.
-    /// Returns whether the peers of any rule may have changed.
+    /// Returns whether the policies have to be compiled again.
+    ///
+    /// If `edited_keys` is given, the compiled rules are up to date. Where possible, they are then
+    /// [edited in place](identity_updates), and the changed keys are added to `edited_keys`.
     pub(crate) fn set_labels(
         &mut self,
         cluster: &ClusterName,
         identity: NumericIdentity,
         labels: Option<&Labels>,
+        edited_keys: Option<&mut BTreeSet<PolicyKey>>,
     ) -> bool {
         self.selectors_by_address.update(identity, labels);
-        let has_changed =
-            self.selectors.update(identity, labels) || self.receivers.contains(cluster, identity);
-        if has_changed {
+        let changed_selectors = self.selectors.update(identity, labels);
+        let has_named_ports = self.receivers.contains(cluster, identity);
+        if has_named_ports || !changed_selectors.is_empty() {
             self.resolved.clear();
         }
-        self.authentication.set_labels(identity, labels)
-            || has_changed
-            || self.known.contains_key(cluster)
+
+        let affects_mtls = self.authentication.set_labels(identity, labels);
+        if affects_mtls || has_named_ports || self.known.contains_key(cluster) {
+            return true;
+        }
+        if changed_selectors.is_empty() {
+            return false;
+        }
+
+        let edited =
+            edited_keys.and_then(|keys| self.edit_rules(identity, &changed_selectors, keys));
+        edited.is_none()
     }
 
     /// Schedules a rescan of the named ports in `cluster`. Call this after a change to a store
@@ -490,13 +523,15 @@ impl Policies {
             .iter()
             .map(|(pointer, rules)| (*pointer, self.rule_sets.get(rules)))
             .collect();
-        let rules_by_subject = merged
+        self.assigned = merged
             .iter()
             .map(|(subject, rules)| (subject.clone(), Self::endpoint_rules(rules, &ids)))
             .collect();
         let mut rule_maps = self.rule_sets.entries();
         self.add_known_identities(&mut rule_maps.policy, context);
-        (rules_by_subject, rule_maps)
+        self.spare_entries =
+            identity_updates::spare_entries(rule_maps.policy.len(), context.limits);
+        (self.assigned.clone(), rule_maps)
     }
 
     /// Groups the local pods by the properties that determine their policy rules. The node itself

@@ -7,6 +7,7 @@
 //! | backends of a service, or their shares in a slow start | its frontends |
 //! | service with only cluster IPs and node ports | its frontends |
 //! | identity that no rule of this node selects, and no pod of this node has | nothing |
+//! | identity that only simple allow rules select | its entries in these rules |
 //! | other identity, policy, or pod of this node | the rules of this node |
 //! | other node | its entries, its pods, the services with backends there, and the rules of this node |
 //! | paths to the nodes of another cluster | the services that it exports |
@@ -20,6 +21,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
+use landbridge_bpf_maps::PolicyKey;
 use landbridge_kvstore_schema::{
     ClusterName, IpOrPrefix, IpPrefix, LocalPod, LocalService, NamespacedName, NumericIdentity,
     PathFault, RecordName,
@@ -37,6 +39,8 @@ pub(super) struct Changes {
     pub(super) nodes: BTreeSet<NodeRef>,
     /// Whether the pods of this node, or anything that their policy rules depend on, have changed.
     pub(super) policies: bool,
+    /// The policy map entries that [identity updates](crate::policy::identity_updates) have changed.
+    pub(super) rules: BTreeSet<PolicyKey>,
     pub(super) all_services: bool,
     /// Whether the health of a node of this cluster has changed, on which announcements depend.
     pub(super) local_health: bool,
@@ -229,11 +233,16 @@ impl Mesh {
             // record. A peer could otherwise remove another cluster's identity from the policy
             // rules.
             if records.id().is_some_and(|id| id.owns(*identity)) {
-                is_in_rules |= self.policies.set_labels(
-                    cluster,
-                    *identity,
-                    records.identities().get(identity),
-                );
+                // Rules are edited in place only if they are otherwise up to date.
+                let editable_rules = self
+                    .changes
+                    .as_mut()
+                    .filter(|changes| !changes.policies && !is_in_rules)
+                    .map(|changes| &mut changes.rules);
+                let labels = records.identities().get(identity);
+                is_in_rules |= self
+                    .policies
+                    .set_labels(cluster, *identity, labels, editable_rules);
             }
         }
 

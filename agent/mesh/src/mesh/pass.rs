@@ -193,6 +193,9 @@ impl Mesh {
             self.compute_policies(&topology, &mut changes, actual, &mut difference);
             self.compute_cidrs(&topology, &nodes, &cidrs_before, actual, &mut difference);
         }
+        if !changes.policies {
+            self.compute_edited_rules(&changes, actual, &mut difference);
+        }
         self.compute_addresses(&topology, &changes, actual, &mut difference);
 
         self.compute_services(&topology, &mut changes, actual, &mut difference);
@@ -313,6 +316,35 @@ impl Mesh {
 
         // Host ports share a map with services, so they are recomputed together.
         changes.all_services |= self.host_ports() != self.caches.last_pass.host_ports;
+    }
+
+    /// Adds the desired and actual values of the rules that were edited in place to `difference`.
+    fn compute_edited_rules(
+        &self,
+        changes: &Changes,
+        actual: &MapContents,
+        difference: &mut Difference,
+    ) {
+        if changes.rules.is_empty() {
+            return;
+        }
+
+        for key in &changes.rules {
+            let desired_entry = self.policies.entry(key);
+            let actual_entry = actual.policy.get(key);
+            difference
+                .desired
+                .policy
+                .extend(desired_entry.map(|entry| (*key, entry)));
+            difference
+                .actual
+                .policy
+                .extend(actual_entry.map(|entry| (*key, *entry)));
+        }
+
+        // The order of the writes depends on which rule sets are in use.
+        difference.desired.endpoints.clone_from(&actual.endpoints);
+        difference.actual.endpoints.clone_from(&actual.endpoints);
     }
 
     /// Adds the desired and actual ipcache entries of the changed addresses to `difference`. A local

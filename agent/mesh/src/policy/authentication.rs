@@ -130,7 +130,7 @@ impl Authentication {
         identity: NumericIdentity,
         labels: Option<&Labels>,
     ) -> bool {
-        self.selectors.update(identity, labels)
+        !self.selectors.update(identity, labels).is_empty()
     }
 
     pub(super) fn clear_cache(&mut self) {

@@ -234,6 +234,22 @@ impl RuleKeys {
         }
     }
 
+    /// Returns the keys that the rule has for one identity, or `None` unless the rule does nothing
+    /// but allow them.
+    pub(super) fn plain_keys(&self, identity: u32) -> Option<impl Iterator<Item = PolicyKey>> {
+        let is_plain = self.verdict == PolicyVerdict::Allow
+            && self.l7_rules.is_none()
+            && self.dns.is_none()
+            && self.mtls_keys.is_empty();
+
+        let keys = self.port_keys.iter().map(move |key| PolicyKey {
+            peer: identity,
+            kind: PeerKind::Identity as u8,
+            ..*key
+        });
+        is_plain.then_some(keys)
+    }
+
     /// Returns the cost of [`Self::add_for_peer`].
     pub(super) fn cost_per_peer(&self) -> usize {
         let port_cost = self.port_keys.len() * entry_cost(self.l7_rules.as_ref());

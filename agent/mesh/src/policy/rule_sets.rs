@@ -2,21 +2,26 @@
 //!
 //! - The ID is a hash of the rules, so that it is the same after a restart of the agent, and the
 //!   maps do not change.
+//! - A rule set that is [edited in place](super::identity_updates) keeps its ID. After a restart,
+//!   it is recognized in the maps by its entries.
 //! - If two rule sets have the same hash, the existing one keeps the ID, and the other one gets the
 //!   next free ID.
 //! - An ID is not reused in the update that makes it free, because endpoints still refer to it.
 //! - The set without rules always has the ID [`PolicySet::DENY_ALL`].
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 
 use landbridge_bpf_maps::{
-    BlockEntry, BlockKey, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict,
+    BlockEntry, BlockKey, CidrKey, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet,
+    PolicyVerdict,
 };
 use landbridge_kvstore_schema::{DnsPattern, IpPrefix, Layer7Rules};
 
 use super::address_rules::{AddressRules, NumberedRules};
 use super::budget::Budget;
 use super::proxy_rules::{NameSelector, ProxyRuleSet, RuleList, key_of, number_of, ports_of};
+use crate::MapContents;
 use crate::address_ranges::cidr_key;
 
 /// Contents of the `POLICY` and `IP_BLOCKS` maps.
@@ -51,6 +56,19 @@ pub(super) struct RuleSet {
     pub(super) selectors: BTreeSet<DnsPattern>,
     port_prefixes: u16,
     unused_forms: KeyForms,
+}
+
+/// The allow rules to add to a rule set and to remove from it. The rule set ID in the keys is unset.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Edit {
+    pub(super) added: BTreeSet<PolicyKey>,
+    pub(super) removed: BTreeSet<PolicyKey>,
+}
+
+impl Edit {
+    pub(super) fn is_empty(&self) -> bool {
+        self.added.is_empty() && self.removed.is_empty()
+    }
 }
 
 impl Default for RuleSet {
@@ -90,6 +108,32 @@ impl RuleSet {
         let entry = self.rules.entry(key).or_insert(verdict);
         *entry = verdict.max(*entry);
         self.note_form(key);
+    }
+
+    /// Applies an edit. For each of its keys, the set must have a rule that differs only in the peer.
+    pub(super) fn apply(&mut self, edit: &Edit) {
+        for key in &edit.removed {
+            self.rules.remove(key);
+        }
+        for key in &edit.added {
+            self.add(*key, PolicyVerdict::Allow);
+        }
+    }
+
+    /// Whether the BPF maps have everything that the set consists of, so that the proxy needs nothing.
+    fn is_plain(&self) -> bool {
+        self.proxied.is_empty() && self.authenticated.is_empty() && self.selectors.is_empty()
+    }
+
+    fn fingerprint(&self) -> Fingerprint {
+        let mut fingerprint = Fingerprint::default();
+        for (key, verdict) in self.verdicts() {
+            fingerprint.add_rule(key, verdict);
+        }
+        for (cidr, entry) in &self.blocks {
+            fingerprint.add_block(cidr_key(*cidr), *entry);
+        }
+        fingerprint
     }
 
     /// Requires mTLS for connections that match the peer and port in `key`. This does not by itself
@@ -413,14 +457,94 @@ fn overlaps_any(key: &PolicyKey, prefixes: &BTreeSet<(u8, (u16, u16))>) -> bool 
         || (0..key.port_prefix_len).any(has_outer_prefix)
 }
 
+/// A hash of the map entries of a rule set that does not depend on their order or on the set's ID.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Fingerprint(u64);
+
+impl Fingerprint {
+    fn add_rule(&mut self, key: &PolicyKey, verdict: u8) {
+        let set = PolicySet::default();
+        self.add((PolicyKey { set, ..*key }, verdict));
+    }
+
+    fn add_block(&mut self, range: CidrKey, entry: BlockEntry) {
+        self.add((range.address.0, range.prefix_len, entry.outside, entry.mesh));
+    }
+
+    fn add(&mut self, entry: impl Hash) {
+        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(entry);
+        self.0 = self.0.wrapping_add(hash);
+    }
+}
+
 /// The distinct sets of policy rules that endpoints use, each with the ID that identifies it in the
 /// BPF maps.
 #[derive(Clone, Debug, Default)]
 pub(super) struct RuleSets {
     ids: BTreeMap<RuleSet, PolicySet>,
+    /// The rule sets that the previous agent has left in the maps, until the first assignment.
+    inherited: BTreeMap<PolicySet, Fingerprint>,
+    /// The IDs that endpoints still use, although an edit has made their rules equal to others.
+    retired: Vec<PolicySet>,
 }
 
 impl RuleSets {
+    pub(super) fn inheriting(actual: &MapContents) -> Self {
+        let mut inherited: BTreeMap<PolicySet, Fingerprint> = BTreeMap::new();
+        for (key, entry) in &actual.policy {
+            inherited
+                .entry(key.set)
+                .or_default()
+                .add_rule(key, entry.verdict);
+        }
+        for (key, entry) in &actual.ip_blocks {
+            inherited
+                .entry(key.set)
+                .or_default()
+                .add_block(key.range(), *entry);
+        }
+
+        // These entries are the known identities, and not a rule set.
+        inherited.remove(&PolicySet::NOT_ENFORCED);
+        Self {
+            inherited,
+            ..Self::default()
+        }
+    }
+
+    /// Edits rule sets without changing their IDs. Returns `None` if IDs have to be assigned again,
+    /// because a set is not plain, or because two sets have become equal.
+    pub(super) fn edit(&mut self, edits: &BTreeMap<PolicySet, Edit>) -> Option<()> {
+        let is_editable = |set: &PolicySet| self.find(*set).is_some_and(RuleSet::is_plain);
+        if !edits.keys().all(is_editable) {
+            return None;
+        }
+
+        let taken: Vec<_> = self
+            .ids
+            .extract_if(.., |_, set| edits.contains_key(set))
+            .collect();
+        for (mut rule_set, set) in taken {
+            rule_set.apply(&edits[&set]);
+            self.retired.extend(self.ids.insert(rule_set, set));
+        }
+        self.retired.is_empty().then_some(())
+    }
+
+    /// Returns the value that a key has in the policy map.
+    pub(super) fn entry(&self, key: &PolicyKey) -> Option<PolicyEntry> {
+        let rule_set = self.find(key.set)?;
+        let key = PolicyKey {
+            set: PolicySet::default(),
+            ..*key
+        };
+
+        Some(PolicyEntry {
+            verdict: rule_set.with_proxy(&key, rule_set.get(&key)?),
+            reserved: [0; 3],
+        })
+    }
+
     /// Assigns an ID to each of the given sets of policy rules, and forgets all other sets.
     pub(super) fn assign(&mut self, rule_sets: impl Iterator<Item = RuleSet>) {
         self.assign_by(rule_sets, RuleSet::hash);
@@ -432,9 +556,11 @@ impl RuleSets {
         hash: impl Fn(&RuleSet) -> u32,
     ) {
         let previous_ids = std::mem::take(&mut self.ids);
+        let inherited = std::mem::take(&mut self.inherited);
         let mut taken_ids: BTreeSet<_> = previous_ids
             .values()
             .copied()
+            .chain(self.retired.drain(..))
             .chain([PolicySet::DENY_ALL])
             .collect();
 
@@ -444,13 +570,10 @@ impl RuleSets {
             .filter(|rule_set| rule_set.len() > 0)
             .collect::<BTreeSet<_>>()
         {
-            let number = previous_ids.get(&rule_set).copied().unwrap_or_else(|| {
-                let mut number = PolicySet(hash(&rule_set).max(1));
-                while taken_ids.contains(&number) {
-                    number = PolicySet(number.0.wrapping_add(1).max(1));
-                }
-                number
-            });
+            let number = previous_ids
+                .get(&rule_set)
+                .copied()
+                .unwrap_or_else(|| new_id(&rule_set, hash(&rule_set), &taken_ids, &inherited));
             taken_ids.insert(number);
             self.ids.insert(rule_set, number);
         }
@@ -505,6 +628,31 @@ impl RuleSets {
             ip_blocks: blocks.collect(),
         }
     }
+}
+
+/// Chooses the ID of a rule set that has none yet.
+fn new_id(
+    rule_set: &RuleSet,
+    hash: u32,
+    taken_ids: &BTreeSet<PolicySet>,
+    inherited: &BTreeMap<PolicySet, Fingerprint>,
+) -> PolicySet {
+    // Only a plain set can be in the maps under another ID than its hash. For the same reason, the
+    // entries under its hash may belong to other pods, and must not be overwritten.
+    let may_be_edited = rule_set.is_plain() && !inherited.is_empty();
+    if may_be_edited {
+        let fingerprint = rule_set.fingerprint();
+        let mut sets = inherited.iter().filter(|(set, _)| !taken_ids.contains(set));
+        if let Some((set, _)) = sets.find(|(_, other)| **other == fingerprint) {
+            return *set;
+        }
+    }
+
+    let mut number = PolicySet(hash.max(1));
+    while taken_ids.contains(&number) || (may_be_edited && inherited.contains_key(&number)) {
+        number = PolicySet(number.0.wrapping_add(1).max(1));
+    }
+    number
 }
 
 /// Returns the rule sets that are left out, if all together need more than `limit` entries of a

@@ -37,19 +37,32 @@ impl SelectorCache {
         }
     }
 
-    /// Updates the labels of an identity; `None` means that the identity was deleted. Returns
-    /// whether the matches of any selector changed.
-    pub(super) fn update(&mut self, identity: NumericIdentity, labels: Option<&Labels>) -> bool {
-        let mut has_changed = false;
+    /// Returns the identities that a selector matches, if it is cached.
+    pub(super) fn get(&self, selector: &Selector) -> Option<&BTreeSet<NumericIdentity>> {
+        self.0.get(selector)
+    }
+
+    /// Updates the labels of an identity; `None` means that the identity was deleted. Returns the
+    /// selectors that have started or stopped matching it.
+    pub(super) fn update(
+        &mut self,
+        identity: NumericIdentity,
+        labels: Option<&Labels>,
+    ) -> Vec<Selector> {
+        let mut changed_selectors = Vec::new();
         for (selector, selected) in &mut self.0 {
             let is_selected = labels.is_some_and(|labels| selector.selects(labels));
-            has_changed |= if is_selected {
+            let has_changed = if is_selected {
                 selected.insert(identity)
             } else {
                 selected.remove(&identity)
             };
+
+            if has_changed {
+                changed_selectors.push(selector.clone());
+            }
         }
-        has_changed
+        changed_selectors
     }
 
     /// Removes the selectors that are not in `used` from the cache.

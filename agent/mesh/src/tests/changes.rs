@@ -493,6 +493,36 @@ fn the_health_of_a_node_affects_only_the_services_with_backends_there() {
 }
 
 #[test]
+fn a_selected_identity_costs_one_write_and_a_restart_keeps_the_edited_rules() {
+    let selected = |index| identity_record("b", index, &[("app", "db")]);
+    let records = || (1..10).map(selected).chain([allow_pods(&["app"])]);
+    let (mut mesh, mut actual) = with_cart(records());
+
+    for change in [
+        Change::Put(selected(10)),
+        Change::Put(selected(11)),
+        Change::Delete(selected(10).0),
+    ] {
+        apply(&mut mesh, &change);
+        let pass = pass_within(&mut mesh, &mut actual, &MapLimits::NONE);
+        assert_eq!(
+            (pass.scope, pass.writes.len()),
+            (PassScope::Entries, 1),
+            "{change:?}"
+        );
+    }
+
+    let (mut restarted, fresh_maps) = with_cart(records().chain([selected(11)]));
+    assert_ne!(
+        fresh_maps.policy, actual.policy,
+        "the ID is no longer the hash"
+    );
+
+    restarted.inherit_rule_sets(&actual);
+    assert_eq!(restarted.desired().policy, actual.policy);
+}
+
+#[test]
 fn nodes_that_arrive_with_many_pods_do_not_compute_everything() {
     let (mut mesh, mut actual) = with_cart([]);
     put(&mut mesh, &config("b")).unwrap();
