@@ -674,9 +674,13 @@ impl Reconciler {
 
     /// Publishes the reconciliation results that the other parts of the agent act on.
     fn publish_plan(&self, scope: PassScope, nodes: &[NodeChange]) {
-        let have_nodes_changed = scope == PassScope::Everything || !nodes.is_empty();
-        if have_nodes_changed && self.datapath.is_guarded() {
-            self.publish_encryption_plan();
+        // A pass that fails to guard the nodes is followed by a full pass, so no change is missed.
+        if self.datapath.is_guarded() {
+            if scope == PassScope::Everything {
+                self.publish_encryption_plan();
+            } else if !nodes.is_empty() {
+                self.edit_encryption_plan(nodes);
+            }
         }
 
         send_if_changed(&self.plan.health_checks, self.mesh.health_checks());
@@ -708,6 +712,15 @@ impl Reconciler {
             &self.plan.encryption,
             Some(Arc::new(self.mesh.encryption_plan())),
         );
+    }
+
+    fn edit_encryption_plan(&self, nodes: &[NodeChange]) {
+        let Some(previous) = self.plan.encryption.borrow().clone() else {
+            return self.publish_encryption_plan();
+        };
+
+        let plan = self.mesh.edited_encryption_plan(&previous, nodes);
+        send_if_changed(&self.plan.encryption, Some(Arc::new(plan)));
     }
 
     /// Computes the changes that the BPF maps need, writes the maps and the proxy's files, and

@@ -9,9 +9,11 @@
 //! | identity that no rule of this node selects, and no pod of this node has | nothing |
 //! | identity that only simple allow rules select | its entries in these rules |
 //! | other identity, policy, or pod of this node | the rules of this node |
-//! | other node | its entries, its pods, the services with backends there, and the rules of this node |
-//! | paths to the nodes of another cluster | the services that it exports |
-//! | other service, host port, shares of traffic, paths within this cluster | all services |
+//! | other node | its entries, its pods, and the services with backends there |
+//! | the same, with host policies or rules that list addresses | also the rules of this node |
+//! | health of a node | the services with backends there |
+//! | health of another cluster as a whole | the services that it exports |
+//! | other service, host port, shares of traffic, health of this cluster as a whole | all services |
 //! | this node, configuration of a cluster, service CIDRs, announced addresses, record about a range of addresses | everything |
 //!
 //! If a changed node or cluster IP has an address that another node also claims, the owners of all

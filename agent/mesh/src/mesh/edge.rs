@@ -64,15 +64,18 @@ impl Mesh {
     /// Returns the addresses of the nodes that may forward DSR connections to this node.
     pub fn dsr_senders(&self) -> BTreeSet<Address> {
         let topology = self.current_topology();
-        let nodes = topology.nodes().filter(|node| {
-            self.dsr()
-                .is_some_and(|dsr| dsr.includes(&self.local, node))
-        });
+        let nodes = topology.nodes().filter(|node| self.is_dsr_sender(node));
         nodes
             .flat_map(MeshNode::underlay_addresses)
             .map(Address::from)
             .take(DSR_SENDERS_LEN as usize)
             .collect()
+    }
+
+    /// Whether a node belongs to the [`Mesh::dsr_senders`].
+    pub fn is_dsr_sender(&self, node: &MeshNode) -> bool {
+        self.dsr()
+            .is_some_and(|dsr| dsr.includes(&self.local, node))
     }
 
     /// Returns the IPv4 and the IPv6 source address that other nodes expect on tunnel packets from

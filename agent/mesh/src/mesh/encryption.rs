@@ -1,7 +1,7 @@
 //! Derives the inputs of WireGuard [encryption](crate::encryption) from the node and cluster
 //! records in the store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use landbridge_bpf_maps::{CidrKey, NodeAddress, NodeNumber};
@@ -11,9 +11,9 @@ use landbridge_kvstore_schema::{
 };
 
 use super::Mesh;
-use crate::address_ranges::{Range, cidr_key, covers};
+use crate::address_ranges::{Range, Ranges, cidr_key, covers};
 use crate::nodes::topology::{Topology, is_unicast};
-use crate::{EncryptedNode, Encryption, EncryptionPlan, MeshNode};
+use crate::{EncryptedNode, EncryptedNodes, Encryption, EncryptionPlan, MeshNode, NodeChange};
 
 impl Mesh {
     /// Sets the WireGuard implementation of this node, which `clusterctl why` reports.
@@ -43,32 +43,90 @@ impl Mesh {
     pub fn encryption_plan(&self) -> EncryptionPlan {
         let topology = self.current_topology();
         let this_node = self.this_node();
-        let clusters = self
-            .encryption
-            .clusters
-            .iter()
-            .map(|(name, settings)| (name.clone(), settings.mode));
-        let clusters: BTreeMap<_, _> = clusters.collect();
 
-        let nodes = self
-            .other_nodes(&topology)
-            .take_while(|_| !clusters.is_empty());
-        let nodes = nodes.filter(|node| clusters.contains_key(&node.name.cluster));
-        let nodes = nodes.filter_map(|node| {
-            let endpoints = self.wireguard_endpoints(&topology, node)?;
-            let encrypted = self.encrypted_node(this_node.as_ref(), node, endpoints);
-            Some((node.name.clone(), encrypted))
-        });
+        let clusters = self.encryption.clusters.keys();
+        let nodes = clusters
+            .flat_map(|cluster| topology.nodes_of(cluster))
+            .filter_map(|node| {
+                let encrypted = self.wireguard_peer(&topology, this_node.as_ref(), node)?;
+                Some((node.name.clone(), encrypted))
+            });
+        self.plan_with(&topology, nodes.collect())
+    }
+
+    /// Returns the same as [`Mesh::encryption_plan`] after an incremental pass, by editing a copy of
+    /// the `previous` plan. `changes` are the nodes that the pass has changed.
+    pub fn edited_encryption_plan(
+        &self,
+        previous: &EncryptionPlan,
+        changes: &[NodeChange],
+    ) -> EncryptionPlan {
+        let topology = self.current_topology();
+        let this_node = self.this_node();
+
+        let mut nodes = previous.nodes.clone();
+        for change in changes {
+            nodes.remove(&change.name);
+        }
+
+        // A node may not have an endpoint at another node's address. Only a node with a published
+        // endpoint or with a translated address can have one.
+        let versions = changes.iter().flat_map(NodeChange::versions);
+        let claims: BTreeSet<IpPrefix> = versions
+            .flat_map(MeshNode::claims)
+            .map(|claim| claim.covered())
+            .collect();
+        let claims: Ranges<()> = claims.into_iter().map(Range::prefix).collect();
+        let mut affected_nodes: Vec<&MeshNode> = Vec::new();
+        for cluster in self.encryption.clusters.keys() {
+            let translation = topology.translation(cluster);
+            affected_nodes.extend(topology.nodes_of(cluster).filter(|node| {
+                let real_ip = translation.to_real(node.node_ip);
+                let mut endpoints = node.endpoints.iter();
+                endpoints.any(|endpoint| claims.contains(endpoint.ip()))
+                    || (real_ip != node.underlay && claims.contains(real_ip))
+            }));
+        }
+
+        let changed_nodes = changes.iter().filter_map(|change| change.after.as_ref());
+        for node in changed_nodes.chain(affected_nodes) {
+            if let Some(encrypted) = self.wireguard_peer(&topology, this_node.as_ref(), node) {
+                nodes.insert(node.name.clone(), encrypted);
+            }
+        }
+        self.plan_with(&topology, nodes)
+    }
+
+    fn plan_with(&self, topology: &Topology, nodes: EncryptedNodes) -> EncryptionPlan {
+        let clusters = self.encryption.clusters.iter();
 
         EncryptionPlan {
-            nodes: nodes.collect(),
-            sampling: self.sampling(&topology),
-            clusters,
+            nodes,
+            sampling: self.sampling(topology),
+            clusters: clusters
+                .map(|(name, settings)| (name.clone(), settings.mode))
+                .collect(),
             tunnel_address: self.own_tunnel_address(),
-            published: this_node.and_then(|node| node.keys),
+            published: self.this_node().and_then(|node| node.keys),
             retired: self.encryption.retired.clone(),
-            forwarding: self.forwarding_plan(&topology),
+            forwarding: self.forwarding_plan(topology),
         }
+    }
+
+    /// Returns the WireGuard peer for `node`, or `None` if that node is no peer of this node.
+    fn wireguard_peer(
+        &self,
+        topology: &Topology,
+        this_node: Option<&MeshNode>,
+        node: &MeshNode,
+    ) -> Option<EncryptedNode> {
+        let is_encrypted = self.encryption.clusters.contains_key(&node.name.cluster);
+        if !is_encrypted || self.local.is_this_node(&node.name) {
+            return None;
+        }
+
+        let endpoints = self.wireguard_endpoints(topology, node)?;
+        Some(self.encrypted_node(this_node, node, endpoints))
     }
 
     /// Returns the clusters that are too large for this node to probe all of their nodes.

@@ -188,9 +188,11 @@ impl Mesh {
         // further entries as outdated in `changes` for the later steps.
         let (topology, nodes) = self.follow_topology(&mut changes, actual, &mut difference)?;
 
-        if changes.policies {
+        if changes.policies || !nodes.is_empty() {
             let cidrs_before = self.policies.cidr_identities.ranges().collect();
-            self.compute_policies(&topology, &mut changes, actual, &mut difference);
+            if changes.policies {
+                self.compute_policies(&topology, &mut changes, actual, &mut difference);
+            }
             self.compute_cidrs(&topology, &nodes, &cidrs_before, actual, &mut difference);
         }
         if !changes.policies {

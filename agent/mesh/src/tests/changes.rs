@@ -493,6 +493,28 @@ fn the_health_of_a_node_affects_only_the_services_with_backends_there() {
 }
 
 #[test]
+fn a_node_elsewhere_does_not_recompute_the_rules() {
+    let (mut mesh, mut actual) = with_cart([allow_pods(&["app"])]);
+    assert!(
+        actual.policy.pop_first().is_some(),
+        "a recomputation would restore it"
+    );
+
+    put(&mut mesh, &node("b", "b3", "172.30.2.3", "10.2.3.0/24")).unwrap();
+    let writes = mesh.pass(&actual).writes;
+    assert!(
+        writes
+            .iter()
+            .any(|write| matches!(write, MapWrite::UpsertCidr(..)))
+    );
+    assert!(
+        !writes
+            .iter()
+            .any(|write| matches!(write, MapWrite::UpsertPolicy(..)))
+    );
+}
+
+#[test]
 fn a_selected_identity_costs_one_write_and_a_restart_keeps_the_edited_rules() {
     let selected = |index| identity_record("b", index, &[("app", "db")]);
     let records = || (1..10).map(selected).chain([allow_pods(&["app"])]);
@@ -661,6 +683,7 @@ proptest! {
         mesh.settings_mut().limits = limits;
         mesh.recompute();
         let (mut health_checks, mut nodes) = (None, BTreeMap::new());
+        let mut plan = mesh.encryption_plan();
         for (batch, step) in batches.iter().zip(1..) {
             for change in batch {
                 apply(&mut mesh, change);
@@ -673,7 +696,11 @@ proptest! {
             let pass = pass_within(&mut mesh, &mut actual, &limits);
             let before = health_checks.replace(mesh.health_checks());
             prop_assert!(pass.scope != PassScope::Entries || (before == health_checks && pass.nodes.is_empty()));
-            // Routes and probes follow the changes of nodes.
+            // WireGuard, routes and probes follow the changes of nodes.
+            let previous_plan = std::mem::replace(&mut plan, mesh.encryption_plan());
+            if pass.scope != PassScope::Everything {
+                prop_assert_eq!(&mesh.edited_encryption_plan(&previous_plan, &pass.nodes), &plan);
+            }
             for NodeChange { name, before, after } in pass.nodes {
                 prop_assert_eq!(nodes.remove(&name), before);
                 nodes.extend(after.map(|node| (name, node)));

@@ -1,6 +1,6 @@
 //! Writes the BPF maps that are small enough to be recomputed in full instead of incrementally.
 
-use landbridge_agent_mesh::{Pass, PassScope};
+use landbridge_agent_mesh::{NodeChange, Pass, PassScope};
 use landbridge_bpf_loader::MapError;
 use landbridge_daemon::{chain, latest};
 use tracing::warn;
@@ -57,12 +57,15 @@ impl Reconciler {
             maps.set_pod_namespaces(cookies_by_pod_ip)?;
         }
 
-        let have_nodes_changed = pass.scope == PassScope::Everything || !pass.nodes.is_empty();
-        if have_nodes_changed {
+        let is_full_pass = pass.scope == PassScope::Everything;
+        if is_full_pass || !pass.nodes.is_empty() {
             maps.set_tunnel_sources(self.mesh.tunnel_sources())?;
+        }
+        let mut changed_nodes = pass.nodes.iter().flat_map(NodeChange::versions);
+        if is_full_pass || changed_nodes.any(|node| self.mesh.is_dsr_sender(node)) {
             maps.set_dsr_senders(&self.mesh.dsr_senders())?;
         }
-        if self.mesh.take_external_change() || pass.scope == PassScope::Everything {
+        if self.mesh.take_external_change() || is_full_pass {
             maps.set_external_ranges(&self.mesh.external_ranges())?;
         }
         Ok(())

@@ -76,8 +76,7 @@ impl Mesh {
         let limit = limit + changes.addresses.len();
         for address in cidrs.iter().flat_map(|cidr| self.addresses_within(*cidr)) {
             changes.addresses.insert(address);
-            // Recompute the policy rules too, because they may match this pod by its address.
-            changes.policies = true;
+            changes.policies |= self.policies.list_addresses();
             if changes.addresses.len() > limit {
                 return None;
             }
@@ -274,7 +273,10 @@ impl Mesh {
             .services_in_maps
             .addresses()
             .any(|address| ranges.contains(address));
-        changes.policies = true;
+
+        let has_host_entries =
+            self.policies.are_for_nodes() || !self.hosts.node_addresses.is_empty();
+        changes.policies |= has_host_entries || self.policies.list_addresses();
         cidrs
     }
 
