@@ -62,7 +62,7 @@ use crate::health::Health;
 use crate::host::netlink::Notifications;
 use crate::host::node_network::Routing;
 use crate::host::pod_namespaces::PodNamespaces;
-use crate::host::repair_schedule::RepairSchedule;
+use crate::host::repair_schedule::{RepairSchedule, audit_interval};
 use crate::host::routes::{Route, RouteTable};
 use crate::node::plan::{EpochReport, NodePlan, TargetAddresses, Targets};
 use crate::store::feeds::{PREFIXES, StoreEvent};
@@ -94,6 +94,8 @@ pub(crate) struct Reconciler {
     datapath: DatapathWriter,
     progress: StoreProgress,
     repairs: RepairSchedule,
+    /// How long ago the routes were last read, counted in intervals of the periodic audit.
+    time_since_route_audit: Duration,
     /// Which other nodes are reachable, according to the latest health probes.
     reachability: Arc<Reachability>,
     /// The faults, such as packet loss or delay, that failure drills currently inject on this node.
@@ -196,6 +198,7 @@ impl Reconciler {
             datapath: node.writer,
             progress: StoreProgress::new(node.took_over_maps),
             repairs: RepairSchedule::default(),
+            time_since_route_audit: Duration::ZERO,
             reachability: Arc::default(),
             faults: Faults::default(),
             proxy: node.proxy,
@@ -593,6 +596,12 @@ impl Reconciler {
         if self.mesh.has_old_problems() {
             self.is_dirty = true;
             self.mesh.recompute();
+        }
+
+        // Reading the routes is the only part of an audit that grows with the mesh.
+        self.time_since_route_audit += AUDIT_INTERVAL;
+        if self.time_since_route_audit < audit_interval(self.datapath.routes().len()) {
+            return self.repair_interfaces().await;
         }
         self.repair_network().await
     }

@@ -8,7 +8,7 @@
 //! | the WireGuard interface with its routes and rules | [`crate::encryption`] |
 //! | proxy neighbours and their kernel parameters | [`crate::services::address_announcer`] |
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use landbridge_daemon::chain;
 use tracing::warn;
@@ -55,7 +55,21 @@ impl Reconciler {
     /// [`NetworkChanged`] if an interface or address that the programs depend on has changed.
     pub(super) async fn repair_network(&mut self) -> Result<(), NetworkChanged> {
         let begin = Instant::now();
+        self.repair_interfaces().await?;
 
+        // Routes come last, because they need their interfaces and source addresses.
+        match self.datapath.reload_routes().await {
+            Ok(()) => self.write_all_routes().await,
+            Err(error) => warn!(error = chain(&error), "routes not checked"),
+        }
+
+        self.time_since_route_audit = Duration::ZERO;
+        self.repairs.finished(begin, Instant::now());
+        Ok(())
+    }
+
+    /// Like [`Self::repair_network`], but does not read the routes.
+    pub(super) async fn repair_interfaces(&mut self) -> Result<(), NetworkChanged> {
         if let Err(error) = self.datapath.repair_filters().await {
             warn!(error = chain(&*error), "tc filters not checked");
         }
@@ -71,15 +85,6 @@ impl Reconciler {
         if let Err(error) = self.endpoints.repair_interfaces().await {
             warn!(error = chain(&error), "cannot repair pod interfaces");
         }
-        self.check_addresses().await?;
-
-        // Routes come last, because they need their interfaces and source addresses.
-        match self.datapath.reload_routes().await {
-            Ok(()) => self.write_all_routes().await,
-            Err(error) => warn!(error = chain(&error), "routes not checked"),
-        }
-
-        self.repairs.finished(begin, Instant::now());
-        Ok(())
+        self.check_addresses().await
     }
 }
