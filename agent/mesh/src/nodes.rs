@@ -1,5 +1,6 @@
 //! The nodes of all clusters, and the node and identity of each address.
 
+pub(crate) mod address_room;
 pub(crate) mod ipcache;
 pub(crate) mod numbers;
 pub(crate) mod topology;

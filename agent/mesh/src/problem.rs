@@ -117,6 +117,11 @@ pub enum Problem {
     #[error("node {node} is ignored: the map NODES is full with {limit} entries")]
     NoNodeNumber { node: NodeRef, limit: u32 },
     #[error(
+        "some pods of cluster {cluster} count as unknown, and policies that select pods deny them: their addresses do not \
+         fit into BPF map {} with {} entries; raise --map-size {}=… of the agent", map.name, map.size, map.name
+    )]
+    AddressesWithoutRoom { cluster: ClusterName, map: FullMap },
+    #[error(
         "{addresses} addresses of cluster {cluster} are ignored because they belong to others, for example {example}"
     )]
     AddressClaims {

@@ -161,6 +161,7 @@ impl DatapathWriter {
         let sizes = self.maps.datapath.sizes();
         let to_usize = |size: u32| usize::try_from(size).unwrap_or(usize::MAX);
         MapLimits {
+            ipcache: to_usize(sizes.ipcache),
             cidrs: to_usize(sizes.cidrs),
             policy: to_usize(sizes.policy),
             services: to_usize(sizes.services),

@@ -13,6 +13,8 @@
 /// names in the agent's `--map-size` flag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MapLimits {
+    /// The maximum number of addresses of pods and nodes.
+    pub ipcache: usize,
     /// The maximum number of CIDRs of policies and nodes.
     pub cidrs: usize,
     /// The maximum number of policy rules.
@@ -29,6 +31,7 @@ pub struct MapLimits {
 
 impl MapLimits {
     pub const NONE: Self = Self {
+        ipcache: usize::MAX,
         cidrs: usize::MAX,
         policy: usize::MAX,
         services: usize::MAX,

@@ -7,9 +7,12 @@
 //!                                          the same part of the maps ──────┘
 //! ```
 //!
-//! An incremental pass has the same result as [`Mesh::desired`], with two exceptions. The reported
-//! problems may be outdated. And the rule for a named port may outlive the last pod of its
-//! identity, until the identity is deleted or other ports in its cluster change.
+//! An incremental pass has the same result as [`Mesh::desired`], with three exceptions:
+//!
+//! - The reported problems may be outdated.
+//! - The rule for a named port may outlive the last pod of its identity, until the identity is
+//!   deleted or other ports in its cluster change.
+//! - While the ipcache is full, it depends on the order of events which addresses are left out.
 
 mod cidrs;
 mod moved_addresses;
@@ -19,9 +22,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_bpf_maps::{Address, CidrKey, Endpoint, IpcacheEntry};
-use landbridge_kvstore_schema::{HostPort, IpOrPrefix, IpPrefix, LocalService, NamespacedName};
+use landbridge_kvstore_schema::{
+    ClusterName, HostPort, IpOrPrefix, IpPrefix, LocalService, NamespacedName,
+};
 
 use super::{Changes, Mesh};
+use crate::nodes::address_room::{AddressRoom, Admission};
 use crate::nodes::ipcache;
 use crate::nodes::topology::Topology;
 use crate::services::node_ports::node_port_keys;
@@ -77,6 +83,7 @@ pub(super) struct LastPass {
     /// Whether any cluster has published an IP record for a whole CIDR instead of a single address.
     /// See [`ipcache::Ipcache::has_cidr_records`].
     has_cidr_records: bool,
+    address_room: AddressRoom,
     /// The host ports of this node's pods, as returned by [`Mesh::host_ports`].
     host_ports: Vec<(IpAddr, NamespacedName, HostPort)>,
     node_problems: Vec<Problem>,
@@ -90,6 +97,13 @@ pub(super) struct LastPass {
 struct Difference {
     desired: MapContents,
     actual: MapContents,
+}
+
+/// The ipcache entry for an IP record, and the cluster that publishes the record.
+#[derive(Clone, Copy)]
+struct RecordEntry<'a> {
+    cluster: &'a ClusterName,
+    entry: IpcacheEntry,
 }
 
 impl Mesh {
@@ -198,7 +212,7 @@ impl Mesh {
         if !changes.policies {
             self.compute_edited_rules(&changes, actual, &mut difference);
         }
-        self.compute_addresses(&topology, &changes, actual, &mut difference);
+        self.compute_addresses(&topology, &changes, actual, &mut difference)?;
 
         self.compute_services(&topology, &mut changes, actual, &mut difference);
 
@@ -351,13 +365,22 @@ impl Mesh {
 
     /// Adds the desired and actual ipcache entries of the changed addresses to `difference`. A local
     /// pod takes precedence over a node address, and a node address over an IP record.
+    ///
+    /// Returns `None` if the room in the map has to be divided among the clusters again.
     fn compute_addresses(
         &mut self,
         topology: &Topology,
         changes: &Changes,
         actual: &MapContents,
         difference: &mut Difference,
-    ) {
+    ) -> Option<()> {
+        let room = &self.caches.last_pass.address_room;
+        if room.has_become_sufficient(self.ip_record_count()) {
+            return None;
+        }
+        let mut map_len = actual.ipcache.len();
+        let mut has_conflicts = false;
+
         let endpoints: &BTreeMap<Address, Endpoint> = if changes.policies {
             &difference.desired.endpoints
         } else {
@@ -372,16 +395,25 @@ impl Mesh {
             // note that the list of reported problems is out of date.
             let conflicts_with_local_pod =
                 record_entry.is_some() && endpoints.contains_key(&address);
-            self.has_old_problems |= has_claims || conflicts_with_local_pod;
+            has_conflicts |= has_claims || conflicts_with_local_pod;
 
             let node_entry = self
                 .ipcache(topology)
                 .entry_of_node(*ip, &self.observed.node_addresses);
-            let entry = endpoints
+            let own_entry = endpoints
                 .get(&address)
                 .map(ipcache::local_entry)
-                .or(node_entry)
-                .or(record_entry);
+                .or(node_entry);
+            let mut entry = own_entry.or(record_entry.map(|record| record.entry));
+
+            if entry.is_some() && !actual.ipcache.contains_key(&address) {
+                let publisher = record_entry.filter(|_| own_entry.is_none());
+                match room.admit(publisher.map(|record| record.cluster), map_len) {
+                    Admission::Accepted => map_len += 1,
+                    Admission::Refused => entry = None,
+                    Admission::NeedsNewShares => return None,
+                }
+            }
 
             difference
                 .desired
@@ -392,11 +424,20 @@ impl Mesh {
                 .ipcache
                 .extend(actual.ipcache.get(&address).map(|entry| (address, *entry)));
         }
+
+        self.has_old_problems |= has_conflicts;
+        Some(())
+    }
+
+    /// Returns the number of IP records of all clusters.
+    fn ip_record_count(&self) -> usize {
+        let counts = self.clusters().map(|(_, records)| records.ips().len());
+        counts.sum()
     }
 
     /// Returns the ipcache entry for `ip` according to the IP records that the clusters publish,
     /// and whether any cluster has published the address without owning it.
-    fn entry_of_records(&self, topology: &Topology, ip: IpAddr) -> (Option<IpcacheEntry>, bool) {
+    fn entry_of_records(&self, topology: &Topology, ip: IpAddr) -> (Option<RecordEntry<'_>>, bool) {
         let ipcache = self.ipcache(topology);
         let keys = [
             IpOrPrefix::address(ip),
@@ -418,7 +459,9 @@ impl Mesh {
                     continue;
                 };
                 match ipcache.entry(cluster, key, owner) {
-                    Ok(Some(entry)) if first_entry.is_none() => first_entry = Some(entry),
+                    Ok(Some(entry)) if first_entry.is_none() => {
+                        first_entry = Some(RecordEntry { cluster, entry });
+                    }
                     Ok(entry) => has_claims |= entry.is_some(),
                     Err(()) => has_claims = true,
                 }

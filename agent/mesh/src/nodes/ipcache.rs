@@ -132,7 +132,9 @@ impl<'a> Ipcache<'a> {
 
     /// Adds ipcache entries for the IP records of a cluster. Existing entries take precedence.
     /// Records that claim another cluster's addresses are reported together as one problem.
-    pub(crate) fn add_records(&mut self, cluster: &ClusterName, records: &Records) {
+    /// Single addresses beyond the first `limit` are left out.
+    pub(crate) fn add_records(&mut self, cluster: &ClusterName, records: &Records, limit: usize) {
+        let max_len = self.addresses.len().saturating_add(limit);
         let mut conflicting_ips = Vec::new();
         for (ip, owner) in records.ips() {
             self.has_cidr_records |= !is_single(*ip);
@@ -146,6 +148,10 @@ impl<'a> Ipcache<'a> {
                     continue;
                 }
             };
+
+            if is_single(*ip) && self.addresses.len() >= max_len {
+                continue;
+            }
 
             let existing = if is_single(*ip) {
                 *self

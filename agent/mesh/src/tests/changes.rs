@@ -545,6 +545,57 @@ fn a_selected_identity_costs_one_write_and_a_restart_keeps_the_edited_rules() {
 }
 
 #[test]
+fn a_full_ipcache_refuses_the_largest_peer_once_and_recovers() {
+    let pod_of = |cluster: &str, subnet: u8, number: u8| {
+        let address = format!("10.{subnet}.1.{}", 20 + number);
+        ip_record(cluster, &address, "", identity(cluster, 1))
+    };
+    let large = |number| pod_of("b", 2, number);
+    let small = |number| pod_of("c", 3, number);
+    let has = |actual: &MapContents, ip: &str| actual.ipcache.contains_key(&address(ip));
+
+    let (mut mesh, mut actual) = with_cart((0..10).map(small));
+    mesh.settings_mut().limits.ipcache = 128;
+    mesh.recompute();
+    let mut full_passes = |mesh: &mut Mesh, changes: Vec<Change>| {
+        let mut count = 0;
+        for change in &changes {
+            apply(mesh, change);
+            let pass = mesh.pass(&actual);
+            for write in &pass.writes {
+                actual.apply(write);
+                assert!(actual.ipcache.len() <= 128);
+            }
+            count += usize::from(pass.scope == PassScope::Everything);
+        }
+        (count, actual.clone())
+    };
+
+    let (count, _) = full_passes(&mut mesh, (0..200).map(large).map(Change::Put).collect());
+    assert_eq!(
+        count, 2,
+        "the first pass, and the one that finds the map full"
+    );
+    let [problem] = &mesh.problems()[..] else {
+        panic!("{:?}", mesh.problems())
+    };
+    assert!(
+        problem
+            .to_string()
+            .starts_with("some pods of cluster b count as unknown")
+    );
+    assert!(!mesh.has_old_problems());
+
+    let (_, maps) = full_passes(&mut mesh, (10..30).map(small).map(Change::Put).collect());
+    assert!((20..50).all(|number| has(&maps, &format!("10.3.1.{number}"))));
+    assert!(!has(&maps, "10.2.1.219"));
+
+    let deletions = (0..170).map(|number| Change::Delete(large(number).0));
+    let (_, maps) = full_passes(&mut mesh, deletions.collect());
+    assert!(has(&maps, "10.2.1.219") && mesh.problems().is_empty());
+}
+
+#[test]
 fn nodes_that_arrive_with_many_pods_do_not_compute_everything() {
     let (mut mesh, mut actual) = with_cart([]);
     put(&mut mesh, &config("b")).unwrap();

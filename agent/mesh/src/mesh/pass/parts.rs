@@ -12,6 +12,7 @@ use landbridge_kvstore_schema::{
     HostPort, LocalPod, LocalService, NamespacedName, NumericIdentity,
 };
 
+use crate::nodes::address_room::{AddressRoom, Demand};
 use crate::nodes::ipcache::{self, Ipcache};
 use crate::nodes::numbers;
 use crate::nodes::topology::{MeshNode, Topology};
@@ -69,6 +70,38 @@ impl Mesh {
         topology: &Topology,
         endpoints: &BTreeMap<Address, Endpoint>,
     ) -> BTreeMap<Address, IpcacheEntry> {
+        let map_size = self.settings.limits.ipcache;
+        let (mut ipcache, demand) =
+            self.addresses_within_room(topology, endpoints, &AddressRoom::default());
+
+        let room = AddressRoom::divide(map_size, &demand, &self.local.cluster);
+        if !room.is_sufficient() {
+            (ipcache, _) = self.addresses_within_room(topology, endpoints, &room);
+            ipcache.problems.extend(room.problems());
+        }
+
+        let Ipcache {
+            addresses,
+            cidrs,
+            has_cidr_records,
+            problems,
+            ..
+        } = ipcache;
+        self.caches.last_pass.address_room = room;
+        self.caches.last_pass.cidr_records = cidrs;
+        self.caches.last_pass.has_cidr_records = has_cidr_records;
+        self.caches.last_pass.address_problems = problems;
+        addresses
+    }
+
+    /// Builds the `IPCACHE` map with as many addresses of each cluster as `room` allows, and counts
+    /// the entries.
+    fn addresses_within_room<'a>(
+        &'a self,
+        topology: &'a Topology,
+        endpoints: &BTreeMap<Address, Endpoint>,
+        room: &AddressRoom,
+    ) -> (Ipcache<'a>, Demand) {
         let mut ipcache = self.ipcache(topology);
         ipcache.add_nodes(&self.observed.node_addresses);
         if let Some(address) = self.own_tunnel_address() {
@@ -81,21 +114,20 @@ impl Mesh {
         ipcache
             .addresses
             .extend(pods.map(|(address, pod)| (*address, ipcache::local_entry(pod))));
-        for (cluster, records) in self.clusters() {
-            ipcache.add_records(cluster, records);
-        }
 
-        let Ipcache {
-            addresses,
-            cidrs,
-            has_cidr_records,
-            problems,
-            ..
-        } = ipcache;
-        self.caches.last_pass.cidr_records = cidrs;
-        self.caches.last_pass.has_cidr_records = has_cidr_records;
-        self.caches.last_pass.address_problems = problems;
-        addresses
+        let mut demand = Demand {
+            fixed_len: ipcache.addresses.len(),
+            clusters: BTreeMap::new(),
+            record_count: self.ip_record_count(),
+        };
+        for (cluster, records) in self.clusters() {
+            let len_before = ipcache.addresses.len();
+            ipcache.add_records(cluster, records, room.share(cluster));
+
+            let added_len = ipcache.addresses.len() - len_before;
+            demand.clusters.insert(cluster.clone(), added_len);
+        }
+        (ipcache, demand)
     }
 
     /// Computes the complete `SERVICES` and `SOURCES` maps, including node ports and host ports.
