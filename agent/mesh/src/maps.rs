@@ -338,7 +338,7 @@ impl MapContents {
             .filter(|write| matches!(write, MapWrite::UpsertPolicy(..)))
             .count();
         if actual.policy.len() + new_rules <= limits.policy
-            && union_len(&self.cidrs, &actual.cidrs) <= limits.cidrs
+            && union_len(&self.cidrs, &actual.cidrs) <= limits.all_cidrs()
             && union_len(&self.ip_blocks, &actual.ip_blocks) <= limits.cidrs
         {
             return writes;

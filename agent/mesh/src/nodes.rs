@@ -2,5 +2,6 @@
 
 pub(crate) mod address_room;
 pub(crate) mod ipcache;
+pub(crate) mod node_room;
 pub(crate) mod numbers;
 pub(crate) mod topology;

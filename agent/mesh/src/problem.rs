@@ -114,8 +114,11 @@ pub enum Problem {
     },
     #[error("node {node} is ignored: it has no usable address")]
     NodeWithoutAddress { node: NodeRef },
-    #[error("node {node} is ignored: the map NODES is full with {limit} entries")]
-    NoNodeNumber { node: NodeRef, limit: u32 },
+    #[error(
+        "some nodes of cluster {cluster} are unreachable: they do not fit into BPF map {} with {} entries; raise \
+         --map-size {}=… of the agent", map.name, map.size, map.name
+    )]
+    NodesWithoutRoom { cluster: ClusterName, map: FullMap },
     #[error(
         "some pods of cluster {cluster} count as unknown, and policies that select pods deny them: their addresses do not \
          fit into BPF map {} with {} entries; raise --map-size {}=… of the agent", map.name, map.size, map.name

@@ -39,7 +39,7 @@ pub(crate) struct BpfArgs {
     ///
     /// The metrics `landbridge_agent_map_entries` and `landbridge_agent_map_max_entries` report
     /// usage and capacity. Resizing a map preserves connections. Maps: `ipcache`, `cidrs`,
-    /// `endpoints`, `policy`, `services`, `backends`, `tables` (Maglev), `sources`
+    /// `endpoints`, `policy`, `nodes`, `services`, `backends`, `tables` (Maglev), `sources`
     /// (loadBalancerSourceRanges), `affinity`, `connections`, `fragments`, `masquerade`,
     /// `service_flows`, `sockets`, `udp_peers` and `events` (in bytes).
     #[arg(long, value_name = "MAP=SIZE", value_delimiter = ',', value_parser = map_size)]

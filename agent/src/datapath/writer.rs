@@ -163,6 +163,8 @@ impl DatapathWriter {
         MapLimits {
             ipcache: to_usize(sizes.ipcache),
             cidrs: to_usize(sizes.cidrs),
+            nodes: to_usize(sizes.nodes),
+            extra_node_cidrs: to_usize(sizes.all_cidrs() - sizes.cidrs),
             policy: to_usize(sizes.policy),
             services: to_usize(sizes.services),
             backends: to_usize(sizes.backends),

@@ -6,13 +6,13 @@ use std::fmt;
 use aya::Ebpf;
 use aya::maps::{Array, Map, MapData, PerCpuArray};
 use landbridge_bpf_maps::{
-    ALIASED_NODES_LEN, ALIASES_LEN, Address, AliasKey, AliasedNode, BlockEntry, BlockKey, CidrKey,
-    ConnectionEntry, ConnectionKey, DSR_SENDERS_LEN, Direction, ENCRYPTED_LEN, EXEMPTIONS_LEN,
-    EXTERNAL_RANGES_LEN, Endpoint, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, FENCES_LEN, Fault,
-    FaultTarget, FragmentKey, FragmentPorts, IpcacheEntry, METRICS_LEN, MasqueradeEntry,
-    MasqueradeKey, NODE_ADDRESSES_LEN, NodeAddress, NodeEntry, PACING_LEN, POD_NAMESPACES_LEN,
-    Pacing, PolicyEntry, PolicyKey, ROUTE_CONSUMERS_LEN, Reason, RouteConsumer, SOCKET_BYPASS_LEN,
-    STALE_NODES_LEN, ServiceFlow, ServiceFlowKey, SourceKey, TrafficCount, metrics_index,
+    ALIASES_LEN, Address, AliasKey, AliasedNode, BlockEntry, BlockKey, CidrKey, ConnectionEntry,
+    ConnectionKey, DSR_SENDERS_LEN, Direction, EXEMPTIONS_LEN, EXTERNAL_RANGES_LEN, Endpoint,
+    Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, FENCES_LEN, Fault, FaultTarget, FragmentKey,
+    FragmentPorts, IpcacheEntry, METRICS_LEN, MasqueradeEntry, MasqueradeKey, NODE_ADDRESSES_LEN,
+    NodeAddress, NodeEntry, PACING_LEN, POD_NAMESPACES_LEN, Pacing, PolicyEntry, PolicyKey,
+    ROUTE_CONSUMERS_LEN, Reason, RouteConsumer, SOCKET_BYPASS_LEN, ServiceFlow, ServiceFlowKey,
+    SourceKey, TrafficCount, metrics_index,
 };
 
 use crate::cached_map::CachedMap;
@@ -92,7 +92,7 @@ impl DatapathMaps {
                 MmapArray::new(IPCACHE, sizes.ipcache_lines(), &take(object, IPCACHE)?)?,
                 KernelMap::new(IPCACHE, sizes.ipcache, take(object, IPCACHE_REST)?)?,
             )?,
-            cidrs: KernelMap::new(CIDRS, sizes.cidrs, take(object, CIDRS)?)?,
+            cidrs: KernelMap::new(CIDRS, sizes.all_cidrs(), take(object, CIDRS)?)?,
             ip_blocks: KernelMap::new(IP_BLOCKS, sizes.cidrs, take(object, IP_BLOCKS)?)?,
             routers: KernelMap::new(ROUTERS, sizes.nodes, take(object, ROUTERS)?)?,
             endpoints: KernelMap::new(ENDPOINTS, sizes.endpoints, take(object, ENDPOINTS)?)?,
@@ -103,11 +103,11 @@ impl DatapathMaps {
                 NODE_ADDRESSES_LEN,
                 take(object, NODE_ADDRESSES)?,
             )?,
-            encrypted: KernelMap::new(ENCRYPTED, ENCRYPTED_LEN, take(object, ENCRYPTED)?)?,
+            encrypted: KernelMap::new(ENCRYPTED, sizes.encrypted(), take(object, ENCRYPTED)?)?,
             aliases: KernelMap::new(ALIASES, ALIASES_LEN, take(object, ALIASES)?)?,
             aliased_nodes: KernelMap::new(
                 ALIASED_NODES,
-                ALIASED_NODES_LEN,
+                sizes.nodes,
                 take(object, ALIASED_NODES)?,
             )?,
             sources: KernelMap::new(SOURCES, sizes.sources, take(object, SOURCES)?)?,
@@ -128,7 +128,7 @@ impl DatapathMaps {
             dsr_senders: CachedMap::take(object, DSR_SENDERS, DSR_SENDERS_LEN)?,
             external_ranges: CachedMap::take(object, EXTERNAL_RANGES, EXTERNAL_RANGES_LEN)?,
             fences: CachedMap::take(object, FENCES, FENCES_LEN)?,
-            stale_nodes: CachedMap::take(object, STALE_NODES, STALE_NODES_LEN)?,
+            stale_nodes: CachedMap::take(object, STALE_NODES, sizes.nodes)?,
             socket_bypass: CachedMap::take(object, SOCKET_BYPASS, SOCKET_BYPASS_LEN)?,
             pod_namespaces: CachedMap::take(object, POD_NAMESPACES, POD_NAMESPACES_LEN)?,
             route_consumers: CachedMap::take(object, ROUTE_CONSUMERS, ROUTE_CONSUMERS_LEN)?,
@@ -213,7 +213,7 @@ impl DatapathMaps {
         self.node_addresses.borrow(&mut self.generation)
     }
 
-    /// The nodes and pod CIDRs whose traffic must be encrypted. See [`ENCRYPTED_LEN`].
+    /// The nodes and pod CIDRs whose traffic must be encrypted. See [`ENCRYPTED_LEN`](landbridge_bpf_maps::ENCRYPTED_LEN).
     pub fn encrypted(&mut self) -> TypedMap<'_, CidrKey, u32> {
         self.encrypted.borrow(&mut self.generation)
     }
@@ -223,7 +223,7 @@ impl DatapathMaps {
         self.aliases.borrow(&mut self.generation)
     }
 
-    /// The nodes of the peers that have aliases. See [`ALIASED_NODES_LEN`].
+    /// The nodes of the peers that have aliases. See [`ALIASED_NODES_LEN`](landbridge_bpf_maps::ALIASED_NODES_LEN).
     pub fn aliased_nodes(&mut self) -> TypedMap<'_, Address, AliasedNode> {
         self.aliased_nodes.borrow(&mut self.generation)
     }
@@ -311,7 +311,7 @@ impl DatapathMaps {
 
     /// Sets the nodes that may not know yet that a pod IP was reused. Each value is the last
     /// version of this cluster's records that the node is known to have applied. See
-    /// [`STALE_NODES_LEN`].
+    /// [`STALE_NODES_LEN`](landbridge_bpf_maps::STALE_NODES_LEN).
     ///
     /// # Errors
     /// [`MapError`] if the map is full or the kernel refuses a write. The next call repairs the map.

@@ -16,15 +16,16 @@ use std::path::{Path, PathBuf};
 use aya::Pod;
 use aya::maps::MapData;
 use landbridge_bpf_maps::{
-    AffinityEntry, AffinityKey, Backend, PolicyEntry, PolicyKey, ServiceEntry, ServiceKey,
-    SlotGroup, SocketTranslation,
+    Address, AffinityEntry, AffinityKey, AliasedNode, Backend, CidrKey, IpcacheEntry, NODES_LEN,
+    NodeEntry, PolicyEntry, PolicyKey, ServiceEntry, ServiceKey, SlotGroup, SocketTranslation,
 };
 
 use crate::error::{DatapathError, MapError};
 use crate::ipcache::Ipcache;
 use crate::map_sizes::MapSizes;
 use crate::map_specs::{
-    self, AFFINITY, BACKENDS, IPCACHE, IPCACHE_REST, MAGLEV, POLICY, SERVICES, SOCKET_SERVICE,
+    self, AFFINITY, ALIASED_NODES, BACKENDS, CIDRS, ENCRYPTED, IPCACHE, IPCACHE_REST, MAGLEV,
+    NODES, POLICY, ROUTERS, SERVICES, SOCKET_SERVICE, STALE_NODES,
 };
 use crate::typed_map::Entries as _;
 use crate::upgrade::{self, MAPS};
@@ -52,9 +53,11 @@ impl<'a> GrowingMap<'a> {
 }
 
 /// Lists the maps that can grow.
-fn growing(sizes: &mut MapSizes) -> [GrowingMap<'_>; 7] {
+fn growing(sizes: &mut MapSizes) -> [GrowingMap<'_>; 8] {
     [
         GrowingMap::new(IPCACHE, &mut sizes.ipcache, 1 << 14),
+        // The other maps with entries for nodes grow together with this one.
+        GrowingMap::new(NODES, &mut sizes.nodes, NODES_LEN),
         GrowingMap::new(POLICY, &mut sizes.policy, 1 << 15),
         GrowingMap::new(SERVICES, &mut sizes.services, 1 << 13),
         GrowingMap::new(BACKENDS, &mut sizes.backends, 1 << 15),
@@ -146,6 +149,12 @@ pub(crate) fn fill(maps: &Path, name: &'static str) -> Result<(), MapError> {
                 .iter()
                 .try_for_each(|(address, entry)| larger.upsert(address, entry));
         }
+        NODES => copy::<u32, NodeEntry>,
+        CIDRS => copy::<CidrKey, IpcacheEntry>,
+        ROUTERS => copy::<Address, Address>,
+        ENCRYPTED => copy::<CidrKey, u32>,
+        ALIASED_NODES => copy::<Address, AliasedNode>,
+        STALE_NODES => copy::<Address, u64>,
         POLICY => copy::<PolicyKey, PolicyEntry>,
         SERVICES => copy::<ServiceKey, ServiceEntry>,
         BACKENDS => copy::<u32, Backend>,
@@ -154,7 +163,8 @@ pub(crate) fn fill(maps: &Path, name: &'static str) -> Result<(), MapError> {
         AFFINITY => copy::<AffinityKey, AffinityEntry>,
         // The ipcache's second map, `IPCACHE_REST`, needs no copy of its own: copying `IPCACHE`
         // fills both.
-        _ => return Ok(()),
+        IPCACHE_REST => return Ok(()),
+        _ => unreachable!("bug: map {name} does not grow"),
     };
     copy(name, &open(&old_pin)?, &open(&new_pin)?)
 }

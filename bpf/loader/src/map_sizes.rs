@@ -1,7 +1,9 @@
 //! Sizes of the BPF maps, and the memory that they take.
 
 use aya::maps::MapType;
-use landbridge_bpf_maps::{BACKENDS_LEN, CONNECTIONS_PER_GROUP, LruMap, MAGLEV_LEN, NODES_LEN};
+use landbridge_bpf_maps::{
+    BACKENDS_LEN, CONNECTIONS_PER_GROUP, ENCRYPTED_LEN, LruMap, MAGLEV_LEN, NODES_LEN,
+};
 use landbridge_bpf_verdict::connection_table::ADJACENT_GROUPS;
 
 use crate::map_specs::{self, MapSpec};
@@ -13,7 +15,7 @@ use crate::map_specs::{self, MapSpec};
 ///
 /// The maps `cidrs`, `endpoints`, `policy`, `services` and `sources` allocate memory as they fill.
 /// All other maps are preallocated. With [`Datapath::open_growing`](crate::Datapath::open_growing),
-/// `ipcache`, `policy`, `services`, `backends`, `tables`, `affinity` and `sockets` start smaller.
+/// `ipcache`, `nodes`, `policy`, `services`, `backends`, `tables`, `affinity` and `sockets` start smaller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MapSizes {
     /// The maximum number of pod and node addresses in the mesh. Each entry takes 64 bytes.
@@ -25,8 +27,8 @@ pub struct MapSizes {
     pub endpoints: u32,
     /// The maximum number of policy rules.
     pub policy: u32,
-    /// The maximum number of nodes in the mesh, plus one because index 0 means "no node". Each
-    /// entry takes 24 bytes.
+    /// The maximum number of nodes in the mesh. A node counts once for each of its pod CIDRs. The
+    /// value sizes all maps with entries for nodes, which reserve 72 bytes for each.
     pub nodes: u32,
     /// The maximum number of service ports.
     pub services: u32,
@@ -85,7 +87,7 @@ impl Default for MapSizes {
             cidrs: 1 << 18,
             endpoints: 1 << 12,
             policy: 1 << 18,
-            nodes: NODES_LEN,
+            nodes: 1 << 18,
             services: 1 << 16,
             backends: BACKENDS_LEN,
             tables: MAGLEV_LEN,
@@ -104,6 +106,8 @@ impl Default for MapSizes {
 
 /// Upper limit for the size of a map. The kernel may refuse smaller sizes for lack of memory.
 const MAX_SIZE: u32 = 1 << 27;
+/// Upper limit for the number of nodes. A forwarder has a loopback address for each node number.
+const MAX_NODES: u32 = 1 << 22;
 #[expect(clippy::cast_possible_truncation, reason = "a group has 16 slots")]
 pub(crate) const SLOTS_PER_CONNECTION_GROUP: u32 = CONNECTIONS_PER_GROUP as u32;
 /// The smallest size of the event ring buffer, which is the smallest page size of any supported
@@ -115,8 +119,12 @@ const MIN_RING_BYTES: u32 = 4096;
 pub enum InvalidSize {
     #[error("no map {name:?} with a configurable size, there are: {}", MapSizes::default().fields().map(|(name, _)| name).join(", "))]
     Name { name: String },
-    #[error("map {name} can have 1 to {MAX_SIZE} entries, not {size}")]
-    Range { name: &'static str, size: u32 },
+    #[error("map {name} can have 1 to {max_size} entries, not {size}")]
+    Range {
+        name: &'static str,
+        size: u32,
+        max_size: u32,
+    },
     #[error(
         "size of events must be a power of two from {MIN_RING_BYTES} to {MAX_SIZE} bytes, not {size}"
     )]
@@ -134,13 +142,13 @@ pub struct MapMemory {
 
 impl MapSizes {
     /// Returns the name of each configurable map size, with a mutable reference to its value.
-    /// `nodes` is not configurable, because it is part of the map layout.
-    pub fn fields(&mut self) -> [(&'static str, &mut u32); 16] {
+    pub fn fields(&mut self) -> [(&'static str, &mut u32); 17] {
         [
             ("ipcache", &mut self.ipcache),
             ("cidrs", &mut self.cidrs),
             ("endpoints", &mut self.endpoints),
             ("policy", &mut self.policy),
+            ("nodes", &mut self.nodes),
             ("services", &mut self.services),
             ("backends", &mut self.backends),
             ("tables", &mut self.tables),
@@ -184,8 +192,14 @@ impl MapSizes {
         {
             return Err(InvalidSize::RingBuffer { size });
         }
-        if !(1..=MAX_SIZE).contains(&size) {
-            return Err(InvalidSize::Range { name, size });
+
+        let max_size = if name == "nodes" { MAX_NODES } else { MAX_SIZE };
+        if !(1..=max_size).contains(&size) {
+            return Err(InvalidSize::Range {
+                name,
+                size,
+                max_size,
+            });
         }
 
         *field = size;
@@ -196,6 +210,18 @@ impl MapSizes {
     /// each use half of the buckets.
     pub(crate) const fn ipcache_lines(&self) -> u32 {
         self.ipcache.next_multiple_of(2)
+    }
+
+    /// Returns the size of the `CIDRS` map. Policies may use three quarters of `cidrs`, and the rest
+    /// is enlarged until it has room for the pod CIDRs of all nodes.
+    pub const fn all_cidrs(&self) -> u32 {
+        self.cidrs + self.nodes.saturating_sub(self.cidrs / 4)
+    }
+
+    /// Returns the size of the `ENCRYPTED` map, which has an entry for each node, and entries for
+    /// the pod CIDRs of clusters.
+    pub const fn encrypted(&self) -> u32 {
+        self.nodes + (ENCRYPTED_LEN - NODES_LEN)
     }
 
     /// Returns the size of the event ring buffer in bytes. The kernel requires whole pages, and an
@@ -296,7 +322,8 @@ mod tests {
             }
         );
         for (name, size, expected) in [
-            ("nodes", 5, "ipcache, cidrs"),
+            ("routers", 5, "ipcache, cidrs"),
+            ("nodes", 1 << 23, "nodes can have 1 to 4194304"),
             ("policy", 0, "policy can have 1 to"),
             ("ipcache", u32::MAX, "ipcache can have 1 to"),
             ("events", 5000, "a power of two from 4096"),

@@ -21,20 +21,20 @@ use aya::maps::{MapInfo, MapType};
 #[cfg(feature = "trial")]
 use landbridge_bpf_maps::LruMap;
 use landbridge_bpf_maps::{
-    ALIASED_NODES_LEN, ALIASES_LEN, Address, AffinityEntry, AffinityKey, AliasKey, AliasedNode,
-    Allowance, BACKEND_KEYS_LEN, Backend, BackendKey, BlockEntry, BlockKey, CALLS_LEN,
-    CONNECTED_LEN, CachedFlow, Call, CidrKey, ConnectStats, ConnectedSocket, Connection,
-    ConnectionGroup, DSR_SENDERS_LEN, ENCRYPTED_LEN, EXEMPTIONS_LEN, EXTERNAL_RANGES_LEN,
-    EXTERNAL_STATS_LEN, Endpoint, EventBudget, EventControl, Exemption, FAULT_TARGETS_LEN,
-    FAULTS_LEN, FENCES_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GATEWAY_ADDRESSES_LEN,
-    GENERATION_LEN, HANDSHAKES_LEN, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake,
-    HandshakeKey, HeldFragment, HeldSlots, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN,
-    MasqueradeEntry, MasqueradeKey, NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey,
-    NodeAddress, NodeEntry, OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN, POD_NAMESPACES_LEN,
-    PREFILTER_LEN, PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey, Proxy,
-    ProxyBudget, ROUTE_CONSUMERS_LEN, RouteConsumer, SOCKET_BYPASS_LEN, STALE_NODES_LEN,
-    ServiceEntry, ServiceFlow, ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey,
-    Step, TUNNEL_SOURCES_LEN, TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
+    ALIASES_LEN, Address, AffinityEntry, AffinityKey, AliasKey, AliasedNode, Allowance,
+    BACKEND_KEYS_LEN, Backend, BackendKey, BlockEntry, BlockKey, CALLS_LEN, CONNECTED_LEN,
+    CachedFlow, Call, CidrKey, ConnectStats, ConnectedSocket, Connection, ConnectionGroup,
+    DSR_SENDERS_LEN, EXEMPTIONS_LEN, EXTERNAL_RANGES_LEN, EXTERNAL_STATS_LEN, Endpoint,
+    EventBudget, EventControl, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, FENCES_LEN, Fault,
+    FaultTarget, FragmentKey, FragmentPorts, GATEWAY_ADDRESSES_LEN, GENERATION_LEN, HANDSHAKES_LEN,
+    HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake, HandshakeKey, HeldFragment, HeldSlots,
+    IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN, MasqueradeEntry, MasqueradeKey,
+    NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey, NodeAddress, NodeEntry,
+    OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN, POD_NAMESPACES_LEN, PREFILTER_LEN,
+    PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey, Proxy, ProxyBudget,
+    ROUTE_CONSUMERS_LEN, RouteConsumer, SOCKET_BYPASS_LEN, ServiceEntry, ServiceFlow,
+    ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TUNNEL_SOURCES_LEN,
+    TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
 };
 
 use crate::error::{DatapathError, MapError};
@@ -188,7 +188,7 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 62] {
         ),
         (
             CIDRS,
-            MapSpec::new::<CidrKey, IpcacheEntry>(LpmTrie, sizes.cidrs),
+            MapSpec::new::<CidrKey, IpcacheEntry>(LpmTrie, sizes.all_cidrs()),
         ),
         (
             IP_BLOCKS,
@@ -205,7 +205,7 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 62] {
         ),
         (
             ENCRYPTED,
-            MapSpec::new::<CidrKey, u32>(LpmTrie, ENCRYPTED_LEN),
+            MapSpec::new::<CidrKey, u32>(LpmTrie, sizes.encrypted()),
         ),
         (
             ALIASES,
@@ -213,7 +213,7 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 62] {
         ),
         (
             ALIASED_NODES,
-            MapSpec::new::<Address, AliasedNode>(Hash, ALIASED_NODES_LEN),
+            MapSpec::new::<Address, AliasedNode>(Hash, sizes.nodes),
         ),
         (
             ENDPOINTS,
@@ -352,10 +352,7 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 62] {
             MapSpec::new::<CidrKey, u8>(LpmTrie, EXTERNAL_RANGES_LEN),
         ),
         (FENCES, MapSpec::new::<u32, u64>(Hash, FENCES_LEN)),
-        (
-            STALE_NODES,
-            MapSpec::new::<Address, u64>(Hash, STALE_NODES_LEN),
-        ),
+        (STALE_NODES, MapSpec::new::<Address, u64>(Hash, sizes.nodes)),
         (
             SOCKET_BYPASS,
             MapSpec::new::<u64, u8>(Hash, SOCKET_BYPASS_LEN),

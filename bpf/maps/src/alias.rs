@@ -8,7 +8,7 @@ use crate::{Address, CidrKey, NodeNumber};
 /// alias has two entries, one for each direction.
 pub const ALIASES_LEN: u32 = 1 << 16;
 
-/// Size of the `ALIASED_NODES` map, a `BPF_MAP_TYPE_HASH`.
+/// Initial size of the `ALIASED_NODES` map, a `BPF_MAP_TYPE_HASH`.
 ///
 /// The key is the underlay [`Address`] of a node whose cluster has aliases, or has aliases for this
 /// cluster. The value is an [`AliasedNode`].

@@ -1,6 +1,6 @@
 //! The WireGuard constants that the BPF programs share with the agent.
 
-/// Size of the `ENCRYPTED` map, a `BPF_MAP_TYPE_LPM_TRIE` with a [`CidrKey`](crate::CidrKey).
+/// Initial size of the `ENCRYPTED` map, a `BPF_MAP_TYPE_LPM_TRIE` with a [`CidrKey`](crate::CidrKey).
 ///
 /// The map holds the underlay address of each node that is reached through WireGuard, with the
 /// [node number](crate::NodeNumber) as the value. It also holds the pod CIDRs of those nodes'

@@ -15,7 +15,7 @@ pub const FENCES_LEN: u32 = 1 << 12;
 /// to the previous pod. During that time, only the new pod's own node can reach the pod.
 pub const NOT_WITHDRAWN: u64 = u64::MAX;
 
-/// The capacity of the `STALE_NODES` hash map, which lists by underlay address the nodes that may
+/// The initial capacity of the `STALE_NODES` hash map, which lists by underlay address the nodes that may
 /// not know yet that a pod IP was reused. Each value is the last version (epoch) of this cluster's
 /// state that the node has confirmed.
 pub const STALE_NODES_LEN: u32 = NODES_LEN;

@@ -123,7 +123,8 @@ pub struct CidrKey {
     pub address: Address,
 }
 
-/// The size of the `NODES` array, which limits the number of nodes in the mesh.
+/// The initial size of the `NODES` array. It grows with the mesh, together with the other maps that
+/// have entries for nodes.
 pub const NODES_LEN: u32 = 65_536;
 
 /// Another node of the mesh. Value of the `NODES` map, a `BPF_MAP_TYPE_ARRAY`.

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 use std::time::Instant;
 
 use landbridge_bpf_loader::maps::{
-    Address, Backend, BlockEntry, BlockKey, CidrKey, Endpoint, Fault, FaultTarget,
+    Address, AliasedNode, Backend, BlockEntry, BlockKey, CidrKey, Endpoint, Fault, FaultTarget,
     IPV4_PREFIX_BITS, IpcacheEntry, NodeEntry, NodeNumber, PolicySet, SCHEMA, ServiceKey,
     ServiceSettings,
 };
@@ -593,6 +593,52 @@ fn maps_grow_with_their_entries_and_keep_their_size_in_the_next_process() {
     );
     node.inside(|| datapath.take_over()).unwrap().unwrap();
     assert_eq!(std::fs::read_dir(&options.pins).unwrap().count(), 1);
+}
+
+#[test]
+fn the_maps_of_nodes_grow_together_and_keep_their_entries() {
+    if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
+        return;
+    }
+    let (_lab, node) = one_node("morenodes");
+    let mut options = options(&node, 1);
+    options.sizes.nodes = MapSizes::default().nodes;
+    let opened = node.inside(|| Datapath::open_growing(&options));
+    let mut datapath = opened.unwrap().unwrap();
+
+    let address = pod(1);
+    let cidr = CidrKey {
+        prefix_len: 128,
+        address,
+    };
+    let entry = NodeEntry {
+        underlay: address,
+        ..NodeEntry::default()
+    };
+    let last_number = NodeNumber(options.sizes.nodes - 1);
+    assert!(datapath.nodes().set(last_number, entry).is_err());
+
+    datapath.nodes().set(NodeNumber(1), entry).unwrap();
+    datapath.routers().upsert(&address, &address).unwrap();
+    datapath.encrypted().upsert(&cidr, &1).unwrap();
+    let cidr_entry = IpcacheEntry::default();
+    datapath.cidrs().upsert(&cidr, &cidr_entry).unwrap();
+    let aliased = AliasedNode::default();
+    datapath.aliased_nodes().upsert(&address, &aliased).unwrap();
+
+    let has_grown = node.inside(|| datapath.grow(&options.sizes));
+    assert!(has_grown.unwrap().unwrap());
+    datapath.nodes().set(last_number, entry).unwrap();
+
+    let nodes = [(NodeNumber(1), entry), (last_number, entry)];
+    assert_eq!(datapath.nodes().entries().unwrap(), nodes.into());
+    assert_eq!(datapath.routers().get(&address).unwrap(), Some(address));
+    assert_eq!(datapath.encrypted().get(&cidr).unwrap(), Some(1));
+    assert_eq!(datapath.cidrs().get(&cidr).unwrap(), Some(cidr_entry));
+    assert_eq!(
+        datapath.aliased_nodes().get(&address).unwrap(),
+        Some(aliased)
+    );
 }
 
 #[test]

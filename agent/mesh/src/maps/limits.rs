@@ -15,8 +15,13 @@
 pub struct MapLimits {
     /// The maximum number of addresses of pods and nodes.
     pub ipcache: usize,
-    /// The maximum number of CIDRs of policies and nodes.
+    /// The maximum number of CIDRs of policies and nodes, besides `extra_node_cidrs`.
     pub cidrs: usize,
+    /// The maximum number of nodes. A node counts once for each of its pod CIDRs.
+    pub nodes: usize,
+    /// The further entries that the `CIDRS` map has for nodes if `nodes` is large. This is not a
+    /// setting of its own.
+    pub extra_node_cidrs: usize,
     /// The maximum number of policy rules.
     pub policy: usize,
     /// The maximum number of service frontends.
@@ -33,6 +38,8 @@ impl MapLimits {
     pub const NONE: Self = Self {
         ipcache: usize::MAX,
         cidrs: usize::MAX,
+        nodes: usize::MAX,
+        extra_node_cidrs: 0,
         policy: usize::MAX,
         services: usize::MAX,
         backends: usize::MAX,
@@ -43,6 +50,22 @@ impl MapLimits {
     /// Returns the number of `cidrs` entries that policies may use. The rest is reserved for nodes.
     pub(crate) const fn policy_cidrs(&self) -> usize {
         self.cidrs / 4 * 3
+    }
+
+    /// Returns the size of the `CIDRS` map.
+    pub(crate) const fn all_cidrs(&self) -> usize {
+        self.cidrs.saturating_add(self.extra_node_cidrs)
+    }
+
+    /// Returns the number of pod CIDRs that nodes may have. The rest of the maps is reserved for
+    /// updates, which add new nodes before they delete old ones.
+    pub(crate) const fn node_pod_cidrs(&self) -> usize {
+        self.nodes - self.nodes.div_ceil(32)
+    }
+
+    /// Returns the number of `ipcache` entries that nodes may use. The rest is reserved for pods.
+    pub(crate) const fn node_addresses(&self) -> usize {
+        self.ipcache - self.ipcache / 8
     }
 
     /// Returns the number of entries that services may use in each map.
@@ -65,7 +88,7 @@ impl MapLimits {
     }
 }
 
-/// The name and capacity of a BPF map that is too full for a policy or a service.
+/// The name and capacity of a BPF map that is too full for a node, an address, a policy or a service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FullMap {
     /// The map's name in the agent's `--map-size`.

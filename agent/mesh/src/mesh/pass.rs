@@ -12,7 +12,7 @@
 //! - The reported problems may be outdated.
 //! - The rule for a named port may outlive the last pod of its identity, until the identity is
 //!   deleted or other ports in its cluster change.
-//! - While the ipcache is full, it depends on the order of events which addresses are left out.
+//! - While the maps are full, it depends on the order of events which nodes and addresses are left out.
 
 mod cidrs;
 mod moved_addresses;
@@ -29,6 +29,7 @@ use landbridge_kvstore_schema::{
 use super::{Changes, Mesh};
 use crate::nodes::address_room::{AddressRoom, Admission};
 use crate::nodes::ipcache;
+use crate::nodes::node_room::NodeRoom;
 use crate::nodes::topology::Topology;
 use crate::services::node_ports::node_port_keys;
 use crate::services::{ChangedFrontends, node_ports_of};
@@ -84,6 +85,7 @@ pub(super) struct LastPass {
     /// See [`ipcache::Ipcache::has_cidr_records`].
     has_cidr_records: bool,
     address_room: AddressRoom,
+    node_room: NodeRoom,
     /// The host ports of this node's pods, as returned by [`Mesh::host_ports`].
     host_ports: Vec<(IpAddr, NamespacedName, HostPort)>,
     node_problems: Vec<Problem>,
@@ -165,6 +167,11 @@ impl Mesh {
         })
     }
 
+    /// Whether another node was left out of the maps because they are full.
+    pub(super) fn is_without_room(&self, node: &NodeRef) -> bool {
+        self.caches.last_pass.node_room.has_refused() && self.numbers.get(node).is_none()
+    }
+
     /// Returns the problems that were found while computing the map contents.
     pub(super) fn problems_of_maps(&self) -> impl Iterator<Item = &Problem> {
         let LastPass {
@@ -218,15 +225,13 @@ impl Mesh {
 
         self.caches.last_topology = Some(topology);
 
-        // An incremental update cannot tell whether previously reported address conflicts, port
-        // mismatches or an overflow of the `NODES` map have been resolved. If there are any, note
-        // that the list of problems may be outdated.
+        // An incremental update cannot tell whether previously reported address conflicts or port
+        // mismatches have been resolved. If there are any, note that the list of problems may be
+        // outdated.
         let may_be_solved = |problem: &Problem| {
             matches!(
                 problem,
-                Problem::AddressClaims { .. }
-                    | Problem::OtherPorts { .. }
-                    | Problem::NoNodeNumber { .. }
+                Problem::AddressClaims { .. } | Problem::OtherPorts { .. }
             )
         };
         self.has_old_problems = self.has_old_problems || self.problems_of_maps().any(may_be_solved);

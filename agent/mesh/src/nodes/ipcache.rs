@@ -102,7 +102,8 @@ impl<'a> Ipcache<'a> {
     }
 
     /// Returns the ipcache entries for a node's own addresses. The result may list an address
-    /// twice, in which case the first entry takes precedence.
+    /// twice, in which case the first entry takes precedence. It is empty for a node that does not
+    /// fit into the maps.
     fn addresses_of(
         &self,
         node: &'a MeshNode,
@@ -115,11 +116,13 @@ impl<'a> Ipcache<'a> {
         // A node's tunnel endpoint address is reached directly. All its other addresses are reached
         // through the tunnel, because only tunnel packets carry the sender's identity.
         let is_listed = move |ip: &IpAddr| node.has_tunnel_address() || node.internal.contains(ip);
-        let internal = node.underlay_addresses().filter(is_listed).map(move |ip| {
+        let internal = node.underlay_addresses().filter(is_listed);
+        let internal = internal.filter_map(move |ip| {
+            let number = number?;
             if ip == node.underlay {
-                (ip, NodeNumber::NONE)
+                Some((ip, NodeNumber::NONE))
             } else {
-                (ip, number.unwrap_or_default())
+                Some((ip, number))
             }
         });
         let overlay = node

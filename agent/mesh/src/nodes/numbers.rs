@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use landbridge_bpf_maps::{Address, NODES_LEN, NodeEntry, NodeNumber};
+use landbridge_bpf_maps::{Address, NodeEntry, NodeNumber};
 
 use crate::names::NodeRef;
 use crate::nodes::topology::MeshNode;
@@ -59,15 +59,15 @@ impl NodeNumbers {
     }
 
     /// Assigns each of `nodes` an index in the `NODES` map, and releases the indexes of all other
-    /// nodes. Returns the nodes for which no index was free.
+    /// nodes. Returns whether every node has got an index below `map_len`. If not, the others get
+    /// one in the next update.
     ///
     /// If `keep` is true, no indexes are released. Use this while `nodes` may be incomplete.
-    pub(crate) fn assign<'a>(&mut self, nodes: &[&'a MeshNode], keep: bool) -> Vec<&'a MeshNode> {
-        let unnumbered_nodes = nodes
-            .iter()
-            .copied()
-            .filter(|node| self.add(node).is_none())
-            .collect();
+    pub(crate) fn assign(&mut self, nodes: &[&MeshNode], map_len: usize, keep: bool) -> bool {
+        let mut is_complete = true;
+        for node in nodes {
+            is_complete &= self.add(node, map_len).is_some();
+        }
 
         if !keep {
             let current_names: BTreeSet<_> = nodes.iter().map(|node| &node.name).collect();
@@ -81,17 +81,19 @@ impl NodeNumbers {
                 .extract_if(.., |name, _| !current_names.contains(name));
             self.gaps.extend(removed_nodes.map(|(_, number)| number));
         }
-        unnumbered_nodes
+        is_complete
     }
 
     /// Returns a node's index in the `NODES` map, and assigns an index if the node is new. Returns
-    /// `None` if the map is full.
-    pub(crate) fn add(&mut self, node: &MeshNode) -> Option<NodeNumber> {
+    /// `None` if no index below `map_len` is free.
+    pub(crate) fn add(&mut self, node: &MeshNode, map_len: usize) -> Option<NodeNumber> {
         if let Some(number) = self.get(&node.name) {
             return Some(number);
         }
 
-        let number = self.take_found(entry(node)).or_else(|| self.take_free())?;
+        let number = self
+            .take_found(entry(node))
+            .or_else(|| self.take_free(map_len))?;
         self.used.insert(node.name.clone(), number);
         Some(number)
     }
@@ -122,8 +124,8 @@ impl NodeNumbers {
         self.get(&node.name).or_else(found)
     }
 
-    fn take_free(&mut self) -> Option<NodeNumber> {
-        if self.gaps.is_empty() && self.end < NODES_LEN {
+    fn take_free(&mut self, map_len: usize) -> Option<NodeNumber> {
+        if self.gaps.is_empty() && (self.end as usize) < map_len {
             self.gaps.insert(NodeNumber(self.end));
             self.end += 1;
         }

@@ -596,6 +596,85 @@ fn a_full_ipcache_refuses_the_largest_peer_once_and_recovers() {
 }
 
 #[test]
+fn full_maps_refuse_new_nodes_once_and_keep_the_old_ones() {
+    let new_node = |cluster: &str, subnet: u8, number: u8| {
+        let node_ip = format!("172.30.{subnet}.{number}");
+        let pod_cidr = format!("10.{subnet}.{number}.0/24");
+        node(cluster, &format!("{cluster}{number}"), &node_ip, &pod_cidr)
+    };
+    let few_nodes = MapLimits {
+        nodes: 16,
+        ..MapLimits::NONE
+    };
+    let few_addresses = MapLimits {
+        ipcache: 64,
+        ..MapLimits::NONE
+    };
+
+    for (limits, map_name) in [(few_nodes, "nodes"), (few_addresses, "ipcache")] {
+        let (mut mesh, mut actual) = with_cart([]);
+        mesh.settings_mut().limits = limits;
+        mesh.recompute();
+        pass(&mut mesh, &mut actual);
+
+        let mut follow = |mesh: &mut Mesh, change: Change| {
+            apply(mesh, &change);
+            let pass = mesh.pass(&actual);
+            for write in &pass.writes {
+                actual.apply(write);
+                assert!(actual.ipcache.len() <= limits.ipcache);
+                let last_number = actual.nodes.last_key_value().unwrap().0;
+                assert!((last_number.0 as usize) < limits.nodes);
+            }
+            (pass.scope, actual.clone())
+        };
+        let has = |maps: &MapContents, router: &str| maps.ipcache.contains_key(&address(router));
+
+        for number in 10..60 {
+            let (scope, _) = follow(&mut mesh, Change::Put(new_node("b", 2, number)));
+            assert_eq!(scope, PassScope::Parts, "{map_name}, node {number}");
+            assert!(!mesh.has_old_problems());
+        }
+        let [problem] = &mesh.problems()[..] else {
+            panic!("{:?}", mesh.problems())
+        };
+        let advice = format!("raise --map-size {map_name}=");
+        assert!(problem.to_string().contains(&advice), "{problem}");
+
+        // Cluster c sorts after the refused nodes, but a recomputation does not displace its node.
+        mesh.recompute();
+        let (_, maps) = follow(&mut mesh, Change::Put(new_node("b", 2, 60)));
+        assert!(has(&maps, "10.3.1.1") && !has(&maps, "10.2.59.1"));
+
+        for number in 10..59 {
+            follow(&mut mesh, Change::Delete(new_node("b", 2, number).0));
+        }
+        assert!(mesh.has_old_problems());
+        mesh.recompute();
+        let (_, maps) = follow(&mut mesh, Change::Delete(new_node("b", 2, 60).0));
+        assert!(has(&maps, "10.2.59.1") && mesh.problems().is_empty());
+    }
+}
+
+#[test]
+fn a_node_of_this_cluster_takes_the_room_of_a_peers_node() {
+    let (mut mesh, mut actual) = with_cart([]);
+    mesh.settings_mut().limits.nodes = 5;
+    put(&mut mesh, &node("a", "a3", "172.30.1.3", "10.1.3.0/24")).unwrap();
+
+    // The new node gets the number of the displaced node, which is free only after one pass.
+    for _ in 0..2 {
+        mesh.recompute();
+        let writes = mesh.pass(&actual).writes;
+        writes.iter().for_each(|write| actual.apply(write));
+    }
+
+    assert!(actual.ipcache.contains_key(&address("10.1.3.1")));
+    assert!(!actual.ipcache.contains_key(&address("10.3.1.1")));
+    assert!(!mesh.has_old_problems());
+}
+
+#[test]
 fn nodes_that_arrive_with_many_pods_do_not_compute_everything() {
     let (mut mesh, mut actual) = with_cart([]);
     put(&mut mesh, &config("b")).unwrap();

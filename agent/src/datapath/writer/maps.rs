@@ -122,10 +122,17 @@ impl Maps {
     /// block plaintext to such destinations. This must happen before any other BPF map write. So must
     /// attaching the programs for aliases, without which packets to a new peer would be lost.
     pub(super) fn guard(&mut self, writes: &[MapWrite]) -> Result<(), DatapathError> {
-        for write in writes
-            .iter()
-            .filter(|write| matches!(write, MapWrite::UpsertEncrypted(..)))
+        // No other write can be made before these, so waiting for larger maps delays nothing.
+        let is_guard = |write: &&MapWrite| matches!(write, MapWrite::UpsertEncrypted(..));
+        let guards = writes.iter().filter(is_guard);
+        if len(self.actual.encrypted.len() + guards.clone().count())
+            > self.datapath.reserved().encrypted()
         {
+            self.make_room(writes);
+            self.complete_growth();
+        }
+
+        for write in guards {
             execute(&mut self.datapath, write)?;
             self.actual.apply(write);
         }
@@ -213,6 +220,7 @@ impl Maps {
         }
 
         let used_entries = self.datapath.used_by_services();
+        let needed_nodes = self.needed_node_room(writes);
         let needed_backends = len(added_backends).saturating_add(used_entries.backends);
         let needed_maglev_tables = len(added_maglev_tables).saturating_add(used_entries.tables);
 
@@ -220,6 +228,7 @@ impl Maps {
         // array maps have unused gaps between services.
         self.grow(&MapSizes {
             ipcache: len(ipcache).saturating_mul(2),
+            nodes: needed_nodes.saturating_mul(2),
             policy: len(policy).saturating_mul(2),
             services: len(services).saturating_mul(2),
             backends: needed_backends.saturating_mul(2),
@@ -238,10 +247,35 @@ impl Maps {
 
         let reserved = self.datapath.reserved();
         len(ipcache) <= reserved.ipcache
+            && needed_nodes <= reserved.nodes
             && len(policy) <= reserved.policy
             && len(services) <= reserved.services
             && needed_backends <= reserved.backends
             && needed_maglev_tables <= reserved.tables
+    }
+
+    /// Estimates the value of [`MapSizes::nodes`] with which all entries of nodes fit after `writes`.
+    fn needed_node_room(&self, writes: &[MapWrite]) -> u32 {
+        let last_node = self.actual.nodes.last_key_value();
+        let mut last_number = last_node.map_or(0, |(number, _)| number.0);
+        let mut routers = self.actual.routers.len();
+        let mut cidrs = self.actual.cidrs.len();
+        for write in writes {
+            match write {
+                MapWrite::SetNode(number, _) => last_number = last_number.max(number.0),
+                MapWrite::UpsertRouter(..) => routers += 1,
+                MapWrite::UpsertCidr(..) => cidrs += 1,
+                _ => {}
+            }
+        }
+
+        let reserved = self.datapath.reserved();
+        let needed = len(routers).max(last_number + 1);
+        if len(cidrs) > reserved.all_cidrs() {
+            needed.max(len(cidrs))
+        } else {
+            needed
+        }
     }
 
     pub(super) fn make_room_for_sockets(&mut self) {

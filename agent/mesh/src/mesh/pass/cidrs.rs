@@ -107,16 +107,17 @@ impl Mesh {
         keys.extend(nodes.values().copied().flat_map(keys_of));
         (desired.cidrs, desired.routers) = self.cidrs_and_routers(nodes.into_values());
 
-        // Estimate the peak number of BPF map entries during the update. The same size limit
-        // applies to the `cidrs` map and to the `ip_blocks` map, which holds the CIDRs of policy
-        // rules.
+        // Estimate the peak number of entries during the update, in the `cidrs` map and in the
+        // `ip_blocks` map, which holds the CIDRs of policy rules.
         let new_blocks = desired
             .ip_blocks
             .keys()
             .filter(|key| !actual.ip_blocks.contains_key(key))
             .count();
-        let peak_len = (actual.cidrs.len() + keys.len()).max(actual.ip_blocks.len() + new_blocks);
-        if peak_len <= self.settings.limits.cidrs {
+        let limits = &self.settings.limits;
+        if actual.cidrs.len() + keys.len() <= limits.all_cidrs()
+            && actual.ip_blocks.len() + new_blocks <= limits.cidrs
+        {
             // The BPF maps cannot overflow, so only the recomputed entries need to be compared with
             // the current map contents.
             actual_to_compare.cidrs = keys

@@ -11,7 +11,7 @@ use crate::address_ranges::{Range, Ranges};
 use crate::mesh::changes::local_name;
 use crate::nodes::topology::Topology;
 use crate::records::Records;
-use crate::{MapContents, Mesh};
+use crate::{MapContents, Mesh, MeshNode};
 
 /// Up to this many changed addresses are never a reason to recompute all BPF maps instead of
 /// updating them incrementally. The number covers all pods of a full node, and larger clusters get
@@ -168,8 +168,8 @@ impl Mesh {
     /// Collects the old and new map entries of the changed nodes: their entries in `NODES`,
     /// `ENCRYPTED` and `ALIASED_NODES`, and the service entries that enable node ports at their addresses.
     ///
-    /// Returns `None` if a full recomputation is needed, because the `NODES` map is full or the
-    /// CIDRs that are blocked for unencrypted traffic may change.
+    /// Returns `None` if a full recomputation is needed, because a node has to take the room of
+    /// another, or the CIDRs that are blocked for unencrypted traffic may change.
     fn compute_nodes(
         &mut self,
         nodes: &[NodeChange],
@@ -179,10 +179,6 @@ impl Mesh {
             actual: old_entries,
         }: &mut Difference,
     ) -> Option<()> {
-        if !self.caches.last_pass.node_problems.is_empty() {
-            return None;
-        }
-
         let old_nodes = || nodes.iter().filter_map(|change| change.before.as_ref());
         let new_nodes = || nodes.iter().filter_map(|change| change.after.as_ref());
         let may_change_blocked_cidrs = new_nodes().any(|node| self.changes_guards(node));
@@ -201,15 +197,11 @@ impl Mesh {
                 .map(|(number, node)| (number, self.node_entry(node))),
         );
 
-        // Give the local cluster's nodes their indexes in the `NODES` map before the nodes of other
-        // clusters, to match the order that is used when all maps are recomputed.
-        let (local_nodes, peer_nodes): (Vec<_>, Vec<_>) =
-            new_nodes().partition(|node| node.name.cluster == self.local.cluster);
-        for node in local_nodes.into_iter().chain(peer_nodes) {
-            desired
-                .nodes
-                .insert(self.numbers.add(node)?, self.node_entry(node));
-        }
+        self.number_changed_nodes(nodes)?;
+        desired.nodes.extend(
+            self.with_numbers(new_nodes())
+                .map(|(number, node)| (number, self.node_entry(node))),
+        );
         desired
             .encrypted
             .extend(self.encrypted_entries(new_nodes()));
@@ -232,6 +224,40 @@ impl Mesh {
             desired.services = self.node_marks(new_nodes(), &actual.services);
             old_entries.services = self.node_marks(old_nodes(), &actual.services);
         }
+        Some(())
+    }
+
+    /// Gives each new node an index in the `NODES` map, if its entries fit. Returns `None` if a node
+    /// that has priority does not fit.
+    fn number_changed_nodes(&mut self, nodes: &[NodeChange]) -> Option<()> {
+        let limits = self.settings.limits;
+        let room = &mut self.caches.last_pass.node_room;
+
+        // A node that was refused earlier may fit now, or may be gone.
+        self.has_old_problems |=
+            room.has_refused() && nodes.iter().any(|change| change.after.is_none());
+
+        for node in nodes.iter().filter_map(|change| change.before.as_ref()) {
+            if self.numbers.get(&node.name).is_some() {
+                room.give_back(node);
+            }
+        }
+
+        // The local cluster's nodes get their indexes first, as in a full recomputation.
+        let is_local = |node: &MeshNode| node.name.cluster == self.local.cluster;
+        let (local_nodes, peer_nodes): (Vec<_>, Vec<_>) = nodes
+            .iter()
+            .filter_map(|change| change.after.as_ref())
+            .partition(|node| is_local(node));
+        for node in local_nodes.into_iter().chain(peer_nodes) {
+            if room.take(node, &limits) {
+                self.numbers.add(node, limits.nodes)?;
+            } else if is_local(node) || self.numbers.get(&node.name).is_some() {
+                return None;
+            }
+        }
+
+        self.caches.last_pass.node_problems = room.problems();
         Some(())
     }
 

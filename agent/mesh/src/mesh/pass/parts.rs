@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_bpf_maps::{
-    Address, Endpoint, IpcacheEntry, NODES_LEN, NodeEntry, NodeNumber, ServiceKey, SourceKey,
+    Address, Endpoint, IpcacheEntry, NodeEntry, NodeNumber, ServiceKey, SourceKey,
 };
 use landbridge_kvstore_schema::{
     HostPort, LocalPod, LocalService, NamespacedName, NumericIdentity,
@@ -14,6 +14,7 @@ use landbridge_kvstore_schema::{
 
 use crate::nodes::address_room::{AddressRoom, Demand};
 use crate::nodes::ipcache::{self, Ipcache};
+use crate::nodes::node_room::NodeRoom;
 use crate::nodes::numbers;
 use crate::nodes::topology::{MeshNode, Topology};
 use crate::policy::{EndpointRules, HOST, IpFamilies, Policies, Subject};
@@ -45,18 +46,24 @@ impl Mesh {
         nodes.filter_map(|node| Some((self.numbers.get(&node.name)?, node)))
     }
 
-    /// Assigns an index in the `NODES` map to each new node, and returns the contents of that map.
+    /// Assigns an index in the `NODES` map to each node that fits into the maps, and returns the
+    /// contents of that map.
     pub(super) fn number_nodes(&mut self, topology: &Topology) -> BTreeMap<NodeNumber, NodeEntry> {
-        let others: Vec<_> = self.other_nodes(topology).collect();
-        let without_number = self
-            .numbers
-            .assign(&others, !self.records.complete)
-            .into_iter();
-        let problem = |node: &MeshNode| Problem::NoNodeNumber {
-            node: node.name.clone(),
-            limit: NODES_LEN - 1,
+        let limits = self.settings.limits;
+        let has_priority = |node: &&MeshNode| {
+            node.name.cluster == self.local.cluster || self.numbers.get_or_find(node).is_some()
         };
-        self.caches.last_pass.node_problems = without_number.map(problem).collect();
+        let (mut nodes, new_nodes): (Vec<_>, Vec<_>) =
+            self.other_nodes(topology).partition(has_priority);
+        nodes.extend(new_nodes);
+
+        let mut room = NodeRoom::default();
+        nodes.retain(|node| room.take(node, &limits));
+
+        let keep_others = !self.records.complete;
+        self.has_old_problems |= !self.numbers.assign(&nodes, limits.nodes, keep_others);
+        self.caches.last_pass.node_problems = room.problems();
+        self.caches.last_pass.node_room = room;
 
         self.with_numbers(topology.nodes())
             .map(|(number, node)| (number, self.node_entry(node)))
