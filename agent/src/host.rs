@@ -1,5 +1,6 @@
 //! Manages the Linux host apart from BPF: interfaces, routes, kernel parameters and namespaces.
 
+pub(crate) mod cpu_time;
 pub(crate) mod firewall;
 pub(crate) mod local_ports;
 pub(crate) mod netlink;

@@ -59,6 +59,7 @@ use crate::datapath::proxy::{ProxyKeeper, proxy_state};
 use crate::datapath::view::{NodeState, Query, SyncStatus};
 use crate::datapath::writer::{DatapathWriter, NetworkChanged};
 use crate::health::Health;
+use crate::host::cpu_time::thread_cpu_time;
 use crate::host::netlink::Notifications;
 use crate::host::node_network::Routing;
 use crate::host::pod_namespaces::PodNamespaces;
@@ -82,6 +83,9 @@ const MAX_REPORTED: usize = 10;
 const MAX_FAILOVERS: usize = 50;
 /// How often interfaces and routes are compared with the desired state.
 const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
+/// The pause before everything is recomputed merely to see whether problems are solved, as a
+/// multiple of the CPU time that the last full recomputation took.
+const PROBLEM_CHECK_FACTOR: u32 = 100;
 /// How often the reconciler checks whether a background resize of the BPF maps has finished.
 const GROWTH_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the wall clock is checked while waiting for a scheduled change in the distribution of
@@ -118,6 +122,8 @@ pub(crate) struct Reconciler {
     is_dirty: bool,
     /// The earliest time at which the next reconciliation may start, unless it is urgent.
     next_pass: Instant,
+    /// The earliest time at which outdated problems may cause a full recomputation.
+    next_problem_check: Instant,
     /// Whether pod sockets must be checked for stale backends, because a backend, an address or a
     /// node has gone away since the last check.
     are_sockets_stale: bool,
@@ -199,6 +205,7 @@ impl Reconciler {
             progress: StoreProgress::new(node.took_over_maps),
             repairs: RepairSchedule::default(),
             time_since_route_audit: Duration::ZERO,
+            next_problem_check: Instant::now(),
             reachability: Arc::default(),
             faults: Faults::default(),
             proxy: node.proxy,
@@ -593,7 +600,7 @@ impl Reconciler {
             );
         }
 
-        if self.mesh.has_old_problems() {
+        if self.mesh.has_old_problems() && Instant::now() >= self.next_problem_check {
             self.is_dirty = true;
             self.mesh.recompute();
         }
@@ -738,7 +745,13 @@ impl Reconciler {
         self.mesh.set_time(unix_millis(SystemTime::now()));
         self.mesh
             .set_required_epochs(self.endpoints.required_epochs());
+
+        let cpu_time_before = thread_cpu_time();
         let pass = self.mesh.pass(self.datapath.maps());
+        if pass.scope == PassScope::Everything {
+            let cpu_time = thread_cpu_time().saturating_sub(cpu_time_before);
+            self.next_problem_check = Instant::now() + cpu_time * PROBLEM_CHECK_FACTOR;
+        }
 
         let relabelled_pods = self.note_stale_backends(&pass);
         send_if_changed(

@@ -7,10 +7,11 @@ use std::time::Duration;
 use landbridge_bpf_loader::{InUse, MapError, MapSizes, MapUsage as LruMaps};
 use landbridge_bpf_maps::LruMap;
 use landbridge_kvstore_schema::MapUsage;
-use rustix::time::{ClockId, clock_gettime};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use tracing::{info, warn};
+
+use crate::host::cpu_time::thread_cpu_time;
 
 /// The minimum pause between two scans that count the entries in the LRU maps.
 const MIN_PAUSE: Duration = Duration::from_secs(1);
@@ -138,14 +139,6 @@ impl MapPressure {
             }
         }
     }
-}
-
-/// Returns the CPU time of this thread. Wall-clock time would overstate the cost of a BPF map scan:
-/// a busy node may stall a thread for a second, which would postpone the next scan by minutes.
-fn thread_cpu_time() -> Duration {
-    clock_gettime(ClockId::ThreadCPUTime)
-        .try_into()
-        .unwrap_or_default()
 }
 
 /// Returns the number of failed insertions between two snapshots, by BPF map name. Maps without new
