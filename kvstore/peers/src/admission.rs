@@ -48,11 +48,14 @@ pub const COPIED_KINDS: [Kind; 5] = [
 ];
 
 /// Maximum number of records per peer. All clusters share the capacity of the BPF maps.
+///
+/// The largest cluster that Kubernetes supports stays below 80 % of these limits. It has 5,000 nodes
+/// and 150,000 pods, which have 330,000 addresses with both IP families.
 pub const fn limit(kind: Kind) -> usize {
     match kind {
-        Kind::Nodes => 5_000,
+        Kind::Nodes => 6_500,
         Kind::Identities => 65_536,
-        Kind::Ips => 250_000,
+        Kind::Ips => 420_000,
         Kind::Services => 20_000,
         Kind::EndpointSlices => 50_000,
         // Allow a peer relatively few service exports, because each one consumes a cluster IP in
@@ -99,7 +102,8 @@ pub const fn limit_bytes(kind: Kind) -> usize {
     match kind {
         Kind::Nodes => 32 << 20,
         Kind::Identities => 64 << 20,
-        Kind::Ips | Kind::Services | Kind::EndpointSlices => 128 << 20,
+        Kind::Services | Kind::EndpointSlices => 128 << 20,
+        Kind::Ips => 192 << 20,
         Kind::ServiceExports => 16 << 20,
     }
 }

@@ -49,7 +49,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const RELIST_INTERVAL: Duration = Duration::from_mins(1);
 /// Maximum number of keys read from a peer, about twice the sum of the per-kind limits. Every key
 /// takes memory, whether its record is copied or not.
-const MAX_RECORDS: usize = 700_000;
+const MAX_RECORDS: usize = 1_100_000;
 /// Maximum number of canaries (keys that mark a record kind as fully published) read from a peer.
 /// A healthy peer has one canary per record kind.
 const MAX_CANARIES: usize = 1_000;

@@ -17,8 +17,9 @@ const MAX_CALLS_OF_PEER: usize = 8;
 /// agent has capacity for this many calls on top of those from this cluster's clients.
 const MAX_CALLS_OF_PEERS: usize = 32;
 /// Maximum number of flow streams from agents and peer relays, over all clients. If no client
-/// reads, these streams buffer 128 MiB in total.
-const MAX_STREAMS: usize = 8192;
+/// reads, these streams buffer 256 MiB in total. Half of them are enough for a peer to read from
+/// all nodes of the largest cluster.
+const MAX_STREAMS: usize = 16_384;
 /// Maximum number of flow streams that the relay opens to local agents on behalf of all connected
 /// clusters together.
 const MAX_STREAMS_OF_PEERS: usize = MAX_STREAMS / 2;
@@ -147,8 +148,10 @@ mod tests {
         assert!(limits.admit(&rome, 3).is_ok());
         drop(calls);
 
-        let _large_calls = fill(&lyon, 2048);
-        assert_eq!(fill(&Client::Own, 2048).len(), 2);
+        let large_calls = fill(&lyon, 5000);
+        assert_eq!(fill(&Client::Own, 5000).len(), 2);
+        assert_eq!(large_calls.len(), 1);
+
         let _clients = fill(&Client::Own, 1);
         assert!(limits.admit_short(&Client::Own).is_ok());
     }

@@ -320,7 +320,7 @@ fn the_number_of_records_is_limited() {
         [("malformed", max as u64), ("too_many", 7)].into()
     );
     assert_eq!(counts.refusals.len(), MAX_LISTED_REFUSALS + 1);
-    assert!(counts.refusals[MAX_LISTED_REFUSALS].contains("more than 5000 nodes"));
+    assert!(counts.refusals[MAX_LISTED_REFUSALS].contains("more than 6500 nodes"));
     assert!(!mirror.needs_relist());
     for index in 0..max / 5 {
         mirror.delete(&key(index));
