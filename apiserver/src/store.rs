@@ -88,6 +88,8 @@ const FIRST_READ_TIMEOUT: Duration = Duration::from_mins(1);
 pub struct StoreOptions {
     pub cluster: ClusterName,
     pub data_dir: PathBuf,
+    /// The size at which the store refuses writes.
+    pub quota_bytes: i64,
     pub listen: SocketAddr,
     /// The URLs at which clients other than this apiserver reach the store.
     pub advertise: Vec<String>,
@@ -207,6 +209,7 @@ impl LocalStore {
         let (access, rules) = watch::channel(initial_access_rules(&options)?);
 
         let mut engine = EngineOptions::new(options.data_dir);
+        engine.quota_bytes = options.quota_bytes;
         engine.cluster.token = format!("landbridge-{}", options.cluster);
         let tls = server_files(options.server_certificate);
         let listen = options.listen;

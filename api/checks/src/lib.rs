@@ -126,7 +126,8 @@ still use the old CA."
     STORE_SPACE "M0107" ControlPlane "the store has enough space"
     "A full store rejects writes. Traffic continues with the last known state.
 
-Delete objects that are no longer needed, or disconnect a cluster."
+Raise --store-size of all apiservers, delete objects that are no longer needed, or disconnect a
+cluster."
 
     BACKUP "M0108" ControlPlane "the store can be rebuilt"
     "Identities, connected clusters and keys are backed up outside the store, so that the cluster

@@ -20,6 +20,13 @@ pub struct StoreArgs {
     #[arg(long, value_name = "DIR", default_value = DEFAULT_DATA_DIR)]
     pub data_dir: PathBuf,
 
+    /// Size at which the embedded store refuses writes, in MiB
+    ///
+    /// The store is kept in memory. It needs about 0.4 KB for each pod IP in connected clusters. Give
+    /// all replicas the same value.
+    #[arg(long, value_name = "MIB", default_value_t = 2048, value_parser = clap::value_parser!(u32).range(64..))]
+    pub store_size: u32,
+
     /// Address where the store listens
     #[arg(long, value_name = "IP:PORT", default_value = "0.0.0.0:2379")]
     pub listen: SocketAddr,
@@ -91,6 +98,8 @@ pub struct StoreArgs {
 #[derive(Clone, Debug)]
 pub struct StoreSettings {
     pub data_dir: PathBuf,
+    /// The size at which the embedded store refuses writes.
+    pub quota_bytes: i64,
     pub listen: SocketAddr,
     /// The URLs that the store advertises to its clients, in the form `https://<host>:<port>`.
     pub advertise: Vec<String>,
@@ -137,6 +146,7 @@ impl StoreSettings {
 
         Ok(Self {
             data_dir: args.data_dir,
+            quota_bytes: i64::from(args.store_size) << 20,
             listen: args.listen,
             advertise,
             public_urls: args.public_url,

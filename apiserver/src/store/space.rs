@@ -57,8 +57,8 @@ impl StoreSpace {
 
         self.uses_more_than(NEARLY_FULL_PERCENT).then(|| {
             let text = format!(
-                "the store has {} of {} MiB, and refuses writes when it is full; delete objects that are no \
-                 longer needed, or disconnect a cluster",
+                "the store has {} of {} MiB, and refuses writes when it is full; raise --store-size of the \
+                 apiservers, delete objects that are no longer needed, or disconnect a cluster",
                 used >> 20,
                 limit >> 20
             );

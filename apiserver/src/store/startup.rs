@@ -188,6 +188,7 @@ fn store_options(
     Ok(StoreOptions {
         cluster: cluster.clone(),
         data_dir: data_dir.join("store"),
+        quota_bytes: settings.quota_bytes,
         listen: settings.listen,
         advertise: settings.advertise.clone(),
         server_certificate: pki.server(&settings.hosts(), now)?,

@@ -61,6 +61,7 @@ impl Apiserver {
         let options = StoreOptions {
             cluster: origin.keyspace.cluster.clone(),
             data_dir: data_dir.join("store"),
+            quota_bytes: 1 << 30,
             listen: "127.0.0.1:0".parse().unwrap(),
             advertise: vec![],
             server_certificate: pki.server(&[], now).unwrap(),

@@ -176,6 +176,7 @@ async fn put_while_stopped(cluster: &Cluster, records: &[(&str, &str)]) {
     let options = StoreOptions {
         cluster: name,
         data_dir: cluster.args.store.data_dir.join("store"),
+        quota_bytes: 1 << 30,
         listen: "127.0.0.1:0".parse().unwrap(),
         advertise: vec![],
         server_certificate: pki.server(&[], now).unwrap(),

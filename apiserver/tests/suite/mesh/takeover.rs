@@ -41,6 +41,7 @@ async fn only_the_publisher_writes() {
     let options = StoreOptions {
         cluster: nice.clone(),
         data_dir: dir.path().join("store"),
+        quota_bytes: 1 << 30,
         listen: "127.0.0.1:0".parse().unwrap(),
         advertise: vec![],
         server_certificate: pki.server(&[], now).unwrap(),
