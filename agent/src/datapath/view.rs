@@ -472,7 +472,8 @@ impl Query {
             Self::ClusterNodes { reply } => drop(reply.send(Ok(state.mesh.cluster_nodes()))),
             Self::NodeLabels { reply } => drop(reply.send(Ok(state.mesh.node_labels()))),
             Self::DatapathStats { reply } => {
-                drop(reply.send(state.datapath.stats().map_err(QueryError::from)));
+                let stats = state.datapath.stats(state.mesh.pod_cidr_count());
+                drop(reply.send(stats.map_err(QueryError::from)));
             }
             Self::StaleConnections { connections, reply } => {
                 drop(reply.send(Ok(state.stale_connections(&connections))));

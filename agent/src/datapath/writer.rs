@@ -522,7 +522,8 @@ impl DatapathWriter {
         self.maps.datapath.attached_endpoints()
     }
 
-    pub(crate) fn stats(&self) -> Result<DatapathStats, DatapathError> {
+    /// Reads the counters of the datapath. The nodes in the maps have `pod_cidr_count` pod CIDRs.
+    pub(crate) fn stats(&self, pod_cidr_count: usize) -> Result<DatapathStats, DatapathError> {
         let counts = block_in_place(|| self.maps.datapath.counts())?;
         let accelerated = counts
             .iter()
@@ -540,7 +541,7 @@ impl DatapathWriter {
             .collect();
         Ok(DatapathStats {
             drops,
-            maps: self.maps.usage(),
+            maps: self.maps.usage(pod_cidr_count),
             edge,
         })
     }

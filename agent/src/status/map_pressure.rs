@@ -19,7 +19,7 @@ const MIN_PAUSE: Duration = Duration::from_secs(1);
 /// CPU usage when the maps have many entries.
 const PAUSE_RATIO: u32 = 200;
 /// A map that was nearly full has room again when its usage falls below this percentage.
-const RECOVERY_PERCENT: u64 = 80;
+const RECOVERY_PERCENT: u64 = 70;
 
 /// Tracks how full the BPF maps are, including the LRU maps that the BPF programs write.
 pub(crate) struct MapPressure {

@@ -212,8 +212,13 @@ impl MapSizes {
         self.ipcache.next_multiple_of(2)
     }
 
-    /// Returns the size of the `CIDRS` map. Policies may use three quarters of `cidrs`, and the rest
-    /// is enlarged until it has room for the pod CIDRs of all nodes.
+    /// Returns the part of `cidrs` that policies may use.
+    pub const fn policy_cidrs(&self) -> u32 {
+        self.cidrs - self.cidrs / 4
+    }
+
+    /// Returns the size of the `CIDRS` map. The part that policies may not use is enlarged until it
+    /// has room for the pod CIDRs of all nodes.
     pub const fn all_cidrs(&self) -> u32 {
         self.cidrs + self.nodes.saturating_sub(self.cidrs / 4)
     }

@@ -195,7 +195,7 @@ groups:
           command: clusterctl explain M0317
           runbook: docs/alerts.md#landbridgecrashloop
       - alert: LandbridgeMapNearlyFull
-        expr: landbridge_agent_map_entries / landbridge_agent_map_max_entries > 0.9
+        expr: landbridge_agent_map_entries / landbridge_agent_map_max_entries > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:

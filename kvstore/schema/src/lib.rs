@@ -32,6 +32,7 @@ mod prefix;
 mod rejection;
 mod translation;
 pub mod unix_time;
+mod usage;
 
 pub use address_range::{AddressRange, InvalidAddressRange};
 pub use cilium::{
@@ -83,3 +84,4 @@ pub use translation::{
     Alias, InvalidAlias, Translation, has_tunnel_addresses, is_tunnel_address, tunnel_address,
     tunnel_network,
 };
+pub use usage::Usage;

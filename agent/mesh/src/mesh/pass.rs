@@ -167,6 +167,11 @@ impl Mesh {
         })
     }
 
+    /// Returns how much of [`MapLimits::nodes`](crate::MapLimits::nodes) the other nodes use.
+    pub const fn pod_cidr_count(&self) -> usize {
+        self.caches.last_pass.node_room.pod_cidr_count()
+    }
+
     /// Whether another node was left out of the maps because they are full.
     pub(super) fn is_without_room(&self, node: &NodeRef) -> bool {
         self.caches.last_pass.node_room.has_refused() && self.numbers.get(node).is_none()

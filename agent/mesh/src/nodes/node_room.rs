@@ -72,6 +72,10 @@ impl NodeRoom {
         self.used.addresses -= footprint.addresses;
     }
 
+    pub(crate) const fn pod_cidr_count(&self) -> usize {
+        self.used.pod_cidrs
+    }
+
     pub(crate) fn has_refused(&self) -> bool {
         !self.refusals.is_empty()
     }

@@ -382,8 +382,9 @@ impl Maps {
         written.unwrap_or_else(|error| Outcome::of_error(writes.len(), &error))
     }
 
-    /// Returns the usage of the maps that reject new entries when they are full.
-    pub(super) fn usage(&self) -> Vec<MapUsage> {
+    /// Returns the usage of the maps that reject new entries when they are full. The nodes in the
+    /// maps have `pod_cidr_count` pod CIDRs.
+    pub(super) fn usage(&self, pod_cidr_count: usize) -> Vec<MapUsage> {
         // A map can normally grow to its maximum size. After growth has failed, the limit is the
         // current size.
         let sizes = if self.failed_growth.is_some() {
@@ -402,10 +403,13 @@ impl Maps {
             ..
         } = &self.actual;
         let UsedEntries { backends, tables } = self.datapath.used_by_services();
+        let other_cidr_count = cidrs.len().saturating_sub(pod_cidr_count);
+        let policy_cidr_count = other_cidr_count.max(ip_blocks.len());
 
         let usage = [
             ("ipcache", len(ipcache.len()), sizes.ipcache),
-            ("cidrs", len(cidrs.len().max(ip_blocks.len())), sizes.cidrs),
+            ("cidrs", len(policy_cidr_count), sizes.policy_cidrs()),
+            ("nodes", len(pod_cidr_count), sizes.nodes),
             ("endpoints", len(endpoints.len()), sizes.endpoints),
             ("policy", len(policy.len()), sizes.policy),
             ("sources", len(sources.len()), sizes.sources),

@@ -57,7 +57,7 @@ fn snapshot() -> StatusSnapshot {
         datapath: DatapathReport {
             synced: vec![cluster("lyon")],
             endpoints: 3,
-            maps: vec![policy_map(900)],
+            maps: vec![policy_map(800)],
             ..DatapathReport::default()
         },
         credentials: CredentialsReport {
@@ -369,16 +369,16 @@ fn each_problem_is_reported() {
         |snapshot| report(snapshot).audit.policy_audit_mode = true,
         "node n1: policies are in audit mode",
     );
-    let rejects = "BPF map policy has 901 of 1000 entries, and rejects new entries when it is full";
+    let rejects = "BPF map policy has 801 of 1000 entries, and rejects new entries when it is full";
     only(
-        |snapshot| report(snapshot).datapath.maps = vec![policy_map(901)],
+        |snapshot| report(snapshot).datapath.maps = vec![policy_map(801)],
         rejects,
     );
     only(
         |snapshot| {
             report(snapshot).datapath.maps = vec![MapUsage {
                 evicts: true,
-                ..policy_map(901)
+                ..policy_map(801)
             }];
         },
         "and evicts entries in use when it is full",

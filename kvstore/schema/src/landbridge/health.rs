@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use super::{LandbridgeRecord, is_default, key};
 use crate::{
     Area, BadLink, ClusterName, DrainedPart, EncryptionMode, ForwardedPaths, ForwardingMode,
-    IpPrefix, LandbridgeKey, NamespacedName, ObjectName, TunnelProtocol,
+    IpPrefix, LandbridgeKey, NamespacedName, ObjectName, TunnelProtocol, Usage,
 };
 
 /// The status report that a node's agent writes to the store.
@@ -595,9 +595,13 @@ pub struct MapUsage {
 }
 
 impl MapUsage {
-    /// Whether the BPF map is more than 90 % full.
-    pub fn is_nearly_full(&self) -> bool {
-        u64::from(self.entries) * 10 > u64::from(self.size) * 9
+    /// Whether the BPF map is more than 80 % full.
+    pub const fn is_nearly_full(&self) -> bool {
+        let usage = Usage {
+            used: self.entries as usize,
+            capacity: self.size as usize,
+        };
+        usage.is_nearly_full()
     }
 }
 
