@@ -12,14 +12,14 @@ use landbridge_daemon::metrics::metrics::gauge::ConstGauge;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_daemon::metrics::{Unit, encode_certificates, encode_samples};
 use landbridge_kvstore_schema::unix_time::unix_millis;
-use landbridge_kvstore_schema::{ClientTraffic, Drains, Ramp, Validity};
+use landbridge_kvstore_schema::{ClientTraffic, ClusterName, Drains, MaxClusters, Ramp, Validity};
 use landbridge_pki::Pki;
 use tokio::sync::watch;
 
 use crate::backup::BackupState;
 use crate::cluster::ClusterContext;
 use crate::peers::key_files::KeyFiles;
-use crate::peers::{PeerStates, RunningPeers};
+use crate::peers::{PeerStates, RunningPeers, limits};
 use crate::publish::{PublisherState, Publishing};
 use crate::store::{RecordView, StoreMembers, StoreSpace};
 use landbridge_kvstore_peers::state::PeerState;
@@ -35,6 +35,7 @@ pub(crate) struct MetricSources {
     pub(crate) publisher: watch::Receiver<PublisherState>,
     pub(crate) publisher_pass_seconds: Histogram,
     pub(crate) peers: PeerStates,
+    pub(crate) max_clusters: MaxClusters,
     pub(crate) keys: KeyFiles,
     pub(crate) pki: Arc<Pki>,
     pub(crate) drains: RecordView<String, Drains>,
@@ -56,6 +57,7 @@ impl MetricSources {
             publisher: publishing.state.clone(),
             publisher_pass_seconds: publishing.pass_seconds.clone(),
             peers: peers.states.clone(),
+            max_clusters: cluster.settings.origin.cluster_id.max_clusters(),
             keys: peers.keys.files.clone(),
             drains: cluster.records.drains.clone(),
             client_traffic: cluster.records.client_traffic.clone(),
@@ -86,7 +88,29 @@ impl MetricSources {
         self.store.encode(encoder)?;
         self.encode_problems(encoder)?;
         self.encode_traffic(encoder, unix_millis(SystemTime::now()))?;
+        self.encode_limits(encoder)?;
         self.encode_peers(encoder, now)
+    }
+
+    /// Encodes how much of each limit the connected clusters use.
+    fn encode_limits(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let receivers = self.peers.borrow().clone();
+        let states: Vec<(&ClusterName, PeerState)> = receivers
+            .iter()
+            .map(|(name, state)| (name, state.borrow().clone()))
+            .collect();
+        let peers = states.iter().map(|(name, state)| (*name, state));
+
+        let usages = limits::usage_of(self.max_clusters, peers);
+        let samples = usages.iter().map(|entry| {
+            let peer = entry.peer.map(ToString::to_string).unwrap_or_default();
+            let labels = [("limit", entry.limit.to_owned()), ("peer", peer)];
+            (labels, ConstGauge::new(entry.usage.ratio()))
+        });
+
+        let name = "landbridge_apiserver_limit_usage_ratio";
+        let help = "Share of a limit that connected clusters use. The peer label is empty for the number of peers";
+        encode_samples(encoder, name, help, None, samples)
     }
 
     /// Encodes the store revision, whether this replica is the one that publishes the cluster's
@@ -401,7 +425,6 @@ mod tests {
 
     use landbridge_daemon::metrics::metrics::histogram::exponential_buckets;
     use landbridge_daemon::metrics::{encoding, registry};
-    use landbridge_kvstore_schema::ClusterName;
     use landbridge_kvstore_server::engine::{Engine, EngineOptions};
 
     use super::*;
@@ -460,6 +483,7 @@ mod tests {
             publisher,
             publisher_pass_seconds,
             peers,
+            max_clusters: MaxClusters::Of255,
             keys: KeyFiles::open(dir.path().join("peers")).unwrap(),
             pki: Arc::new(
                 Pki::open(
@@ -483,6 +507,7 @@ mod tests {
             "etcd_disk_wal_fsync_duration_seconds_bucket{le=\"+Inf\"} ",
             "landbridge_apiserver_problems{code=\"M0108\"} 0",
             "landbridge_apiserver_problems{code=\"M0201\"} 1",
+            "landbridge_apiserver_limit_usage_ratio{limit=\"peers\",peer=\"\"} 0.00",
             "landbridge_apiserver_publisher_active 1",
             "landbridge_apiserver_publisher_synced 1",
             "landbridge_apiserver_publisher_pass_duration_seconds_count 1",

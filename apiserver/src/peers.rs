@@ -21,6 +21,7 @@ mod endpoints;
 pub mod epochs;
 pub mod key_files;
 mod last_response;
+pub(crate) mod limits;
 mod purge;
 mod renewal;
 pub mod shared_keys;

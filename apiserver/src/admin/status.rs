@@ -39,6 +39,7 @@ use landbridge_kvstore_schema::{
 
 use self::snapshot::{PeerSnapshot, StatusSnapshot};
 use self::summary::count;
+use crate::peers::limits::{self, LimitUsage};
 use crate::store::backends::Backend;
 
 /// Builds the cluster status response from a snapshot of its inputs.
@@ -48,6 +49,7 @@ fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> GetStatusRe
     let mut warnings = crashes::warnings(snapshot);
     warnings.extend(service_health::unknown_clusters(snapshot));
     warnings.extend(forwarding::warnings(snapshot));
+    warnings.extend(limit_warnings(snapshot));
 
     let mut links = links::links(&snapshot.reports);
     for link in &mut links {
@@ -94,6 +96,15 @@ fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> GetStatusRe
     };
     response.set_problems(problems);
     response
+}
+
+/// Returns a warning for each limit that the connected clusters have nearly reached.
+fn limit_warnings(snapshot: &StatusSnapshot) -> Vec<String> {
+    let peers = snapshot.peers.iter();
+    let states = peers.map(|(name, peer)| (name, &peer.state));
+
+    let usages = limits::usage_of(snapshot.id.max_clusters(), states);
+    usages.iter().filter_map(LimitUsage::warning).collect()
 }
 
 fn certificates(snapshot: &StatusSnapshot) -> Vec<CertificateStatus> {

@@ -636,6 +636,7 @@ impl<'a> Session<'a> {
         self.write_changed_records(now).await?;
 
         problems.extend(self.exhausted.iter().chain(&self.imports.problems).cloned());
+        problems.extend(self.identity_shortage());
         problems.extend(self.publication.problems().cloned());
         problems.extend(self.admission.problems());
         self.report_synced(problems, gateways);
@@ -681,6 +682,21 @@ impl<'a> Session<'a> {
             debug!(writes = count, revision = self.revision, "published");
         }
         Ok(())
+    }
+
+    /// Returns a problem if the cluster's identities are nearly used up. The text has no exact count,
+    /// because each new text is logged.
+    fn identity_shortage(&self) -> Option<String> {
+        let usage = self.publication.identities().usage();
+        if !usage.is_nearly_full() || self.exhausted.is_some() {
+            return None;
+        }
+
+        Some(format!(
+            "more than 80 % of the cluster's {} identities are in use, and pods with new labels cannot start \
+             when none is left; exclude labels that differ between pods with --identity-labels",
+            usage.capacity
+        ))
     }
 
     /// Updates the publisher's state after a successful reconciliation, and logs new problems.

@@ -139,6 +139,14 @@ groups:
           summary: The store of cluster {{ $labels.cluster }} is {{ $value | humanizePercentage }} full
           command: clusterctl explain M0107
           runbook: docs/alerts.md#landbridgestorenearlyfull
+      - alert: LandbridgeLimitNearlyReached
+        expr: max by (cluster, limit, peer) (landbridge_apiserver_limit_usage_ratio) > 0.8
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: Cluster {{ $labels.cluster }} uses {{ $value | humanizePercentage }} of its limit for {{ $labels.limit }}{{ with $labels.peer }} of cluster {{ . }}{{ end }}
+          command: clusterctl status {{ $labels.cluster }}
+          runbook: docs/alerts.md#landbridgelimitnearlyreached
       - alert: LandbridgeProblem
         expr: max by (cluster, code) (landbridge_apiserver_problems) > 0
         for: 15m

@@ -21,7 +21,7 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    Epoch, KeyError, Keyspace, Kind, LandbridgeRecord as _, NamespacedName, RecordName,
+    Epoch, KeyError, Keyspace, Kind, LandbridgeRecord as _, NamespacedName, RecordName, Usage,
 };
 
 use self::slices::Slices;
@@ -93,6 +93,8 @@ pub struct Counts {
     /// reason. Messages that merely report an ignored node address come last, and are not counted
     /// in `refused`.
     pub refusals: Vec<String>,
+    /// The use of the peer's limits, by the name of what is counted. Unused limits are omitted.
+    pub limits: BTreeMap<String, Usage>,
 }
 
 impl Mirror {
@@ -372,6 +374,7 @@ impl Mirror {
             .map(|(kind, records)| (*kind, records.len()));
         let mut counts = Counts {
             admitted: admitted.collect(),
+            limits: self.limit_usage(),
             ..Counts::default()
         };
 
@@ -389,6 +392,24 @@ impl Mirror {
 
         counts.refusals.extend(harmless_refusals);
         counts
+    }
+
+    fn limit_usage(&self) -> BTreeMap<String, Usage> {
+        let mut limits = BTreeMap::new();
+        let mut add = |name: String, used: usize, capacity: usize| {
+            if used > 0 {
+                limits.insert(name, Usage { used, capacity });
+            }
+        };
+
+        for (&kind, records) in &self.records {
+            add(format!("{kind} records"), records.len(), limit(kind));
+        }
+        for (&kind, &bytes) in &self.bytes {
+            add(format!("bytes of {kind} records"), bytes, limit_bytes(kind));
+        }
+        add("CIDRs".to_owned(), self.total_cidrs, MAX_CIDRS);
+        limits
     }
 
     /// Updates the statistics in `counts` with the peer records that failed validation. A record

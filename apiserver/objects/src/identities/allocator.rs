@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::time::{Duration, SystemTime};
 
-use landbridge_kvstore_schema::{ClusterId, Labels, NumericIdentity};
+use landbridge_kvstore_schema::{ClusterId, Labels, NumericIdentity, Usage};
 
 use crate::model::budgets::Resource;
 use crate::model::label_keys::NAMESPACE_LABEL;
@@ -167,6 +167,14 @@ impl IdentityAllocator {
     /// Returns the identity of a set of labels.
     pub fn number(&self, labels: &Labels) -> Option<NumericIdentity> {
         self.by_labels.get(labels)?.numbers.first().copied()
+    }
+
+    /// Returns how many of the cluster's identities are allocated.
+    pub fn usage(&self) -> Usage {
+        Usage {
+            used: self.by_number.len(),
+            capacity: (self.range.end() - self.range.start() + 1) as usize,
+        }
     }
 
     pub fn labels(&self, number: NumericIdentity) -> Option<&Labels> {

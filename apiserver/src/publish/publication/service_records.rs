@@ -14,7 +14,7 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_kvstore_schema::{ClusterEndpointSlice, Kind, LocalService, NamespacedName};
+use landbridge_kvstore_schema::{ClusterEndpointSlice, Kind, LocalService, NamespacedName, Usage};
 use landbridge_objects::budgets::OverBudget;
 use landbridge_objects::{ClusterIps, Service};
 
@@ -213,7 +213,7 @@ impl Publication {
         let mut backends =
             ServiceBackends::new(service, settings, slices.iter().map(AsRef::as_ref));
 
-        let mut records = encode_to_fit(&mut backends, room_bytes, |backends| {
+        let mut records = encode_to_fit(name, &mut backends, room_bytes, |backends| {
             self.encode_service(service, backends, audience)
         });
         records.problems.extend(backends.problems(&self.facts));
@@ -272,12 +272,14 @@ impl Publication {
 /// Leaves out backends until each record that `encode` returns fits into the store, and all of them
 /// together fit into `room_bytes`. Returns records without backends if even those are too large.
 fn encode_to_fit(
+    name: &NamespacedName,
     backends: &mut ServiceBackends<'_>,
     room_bytes: usize,
     encode: impl Fn(&ServiceBackends<'_>) -> Records,
 ) -> Records {
+    let mut is_complete = true;
     loop {
-        let records = encode(backends);
+        let mut records = encode(backends);
         let count = backends.address_count();
         let largest_bytes = largest_record_bytes(&records.records);
         let total_bytes = total_record_bytes(&records.records);
@@ -287,10 +289,21 @@ fn encode_to_fit(
         let count_for_budget = count.saturating_mul(room_bytes) / total_bytes;
         let fitting_count = count_for_record.min(count_for_budget);
         if fitting_count >= count {
+            let usage = Usage {
+                used: largest_bytes,
+                capacity: MAX_RECORD_BYTES,
+            };
+            if is_complete && usage.is_nearly_full() {
+                records.problems.push(format!(
+                    "the record of service {name} has reached 80 % of the limit of {MAX_RECORD_BYTES} bytes, \
+                     above which backends are left out; split it into several services"
+                ));
+            }
             return records;
         }
 
         // Leaving out a few more backends than necessary saves further rounds.
+        is_complete = false;
         backends.truncate(fitting_count - fitting_count / 64);
     }
 }

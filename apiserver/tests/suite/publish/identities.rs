@@ -119,6 +119,9 @@ fn exhausted_identities_are_an_error() {
         "all 65280 identities of cluster 1 are allocated; use fewer different sets of labels on pods and \
          namespaces"
     );
+    let usage = cluster.allocation.usage();
+    assert_eq!((usage.used, usage.capacity), (65_280, 65_280));
+
     cluster.allocation.add_user(labels("more"));
     assert_eq!(
         cluster.allocation.missing().collect::<Vec<_>>(),

@@ -51,8 +51,14 @@ impl Cluster {
             .replace_stored(records.map(|(key, value)| (key.as_str(), value.as_bytes())));
     }
 
-    /// Publishes the objects, and returns the problems.
+    /// Publishes the objects, and returns the problems, except for warnings about large records.
     fn publish(&mut self, objects: &Objects) -> Vec<String> {
+        let mut problems = self.publish_with_warnings(objects);
+        problems.retain(|problem| !problem.contains("has reached 80 %"));
+        problems
+    }
+
+    fn publish_with_warnings(&mut self, objects: &Objects) -> Vec<String> {
         self.publication
             .set_objects(objects.clone(), Allocations::default());
 
@@ -137,6 +143,19 @@ fn a_service_that_outgrows_its_record_keeps_no_deleted_backend() {
         let backends = record.map_or(0, |record| record.matches("\"10.1.").count());
         assert!(backends >= least_backends, "{case}: {backends}");
     }
+}
+
+#[test]
+fn a_service_is_reported_before_it_outgrows_its_record() {
+    let problems_with = |backend_count: u32| {
+        let addresses = (1..=backend_count).map(|number| Ipv4Addr::from(0x0a01_0000 + number));
+        let mut service = service_with(addresses, 1);
+        with_large_label(&mut service, 800 << 10);
+        Cluster::new().publish_with_warnings(&service).concat()
+    };
+
+    assert_eq!(problems_with(10), "");
+    assert!(problems_with(1000).contains("split it into several services"));
 }
 
 /// Returns the import that the publisher derives from an export of this cluster.

@@ -331,6 +331,55 @@ fn the_number_of_records_is_limited() {
     );
 }
 
+mod full {
+    use std::net::{Ipv4Addr, Ipv6Addr};
+
+    use super::*;
+
+    #[test]
+    fn the_largest_kubernetes_cluster_fits_without_a_warning() {
+        const NODE_COUNT: u32 = 5_000;
+        /// Besides 30 pods, a node has its node IP, its router and its health address.
+        const ADDRESSES_PER_FAMILY: u32 = 33;
+
+        let mut rules = lyon();
+        rules.pod_cidrs = ["11.0.0.0/8", "fd11::/16"]
+            .map(|cidr| cidr.parse().unwrap())
+            .into();
+        let mut mirror = Mirror::new(rules);
+        let origin = lyon().origin;
+
+        for index in 0..NODE_COUNT {
+            let node_ip = Ipv4Addr::from(0xac10_0001 + index).to_string();
+            let ipv4 = |host| Ipv4Addr::from(0x0b00_0000 + (index << 8) + host);
+            let ipv6 = |host: u32| {
+                Ipv6Addr::from((0xfd11 << 112) + (u128::from(index) << 64) + u128::from(host))
+            };
+
+            let mut node = node(&format!("n{index}"), &node_ip, &format!("{}/24", ipv4(0)));
+            node.ipv6_pod_cidrs = vec![format!("{}/64", ipv6(0)).parse().unwrap()];
+            let key = origin.keyspace.key(&node.record_name());
+            mirror.upsert(&key, node.encode(&origin).into());
+
+            for host in 1..=ADDRESSES_PER_FAMILY {
+                for address in [ipv4(host).to_string(), ipv6(host).to_string()] {
+                    let mut pair = pod(&address, Some(&node_ip), LYON_IDENTITY);
+                    pair.pod_name = "a-pod-with-a-long-name-".repeat(6);
+                    let key = origin.keyspace.key(&pair.record_name());
+                    mirror.upsert(&key, pair.encode().into());
+                }
+            }
+        }
+
+        let counts = mirror.counts();
+        assert_eq!(counts.refusals, [""; 0]);
+        assert_eq!(counts.limits["ip records"].used, 330_000);
+        for (limit, usage) in &counts.limits {
+            assert!(!usage.is_nearly_full(), "{limit}: {usage:?}");
+        }
+    }
+}
+
 /// Each CIDR has an entry in a map of all agents. Pods do not start while their policies find no room there.
 #[test]
 fn the_number_of_cidrs_is_limited() {
