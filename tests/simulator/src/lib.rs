@@ -11,17 +11,20 @@
 //!   pod that the real programs do not ask for.
 //! - Simulated nodes only respond. They send no probes, keepalives or handshakes of their own, so a node
 //!   in a real mesh of the same size receives more packets.
-//! - The simulator opens its sockets in the network namespace of the calling thread. That namespace needs
-//!   local routes for [`NODE_SUBNETS`], and must have no route to the outside.
+//! - [`SimulatedMesh`] runs everything on the router of a lab, which has no route to the outside.
 
+mod access;
 mod agents;
 pub mod manifests;
+mod mesh;
 mod nodes;
 mod peers;
 mod records;
 mod shape;
 
+pub use access::{Access, Credentials, add_peers};
 pub use agents::SimulatedAgents;
+pub use mesh::{STORE_PORT, SYNC_TIMEOUT, SimulatedMesh};
 pub use nodes::{DISCARD_PORT, ECHO_PORT, PacketCounts, SimulatedNodes};
 pub use peers::SimulatedPeers;
 pub use records::{NAMESPACE, service_name};

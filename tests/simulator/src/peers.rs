@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::Result;
@@ -18,6 +19,7 @@ use tonic::transport::server::TcpIncoming;
 use tonic::transport::{Identity, Server, ServerTlsConfig};
 use tonic::{Request, Response, Status, Streaming};
 
+use crate::access::Credentials;
 use crate::etcd::etcdserverpb::kv_server::{Kv, KvServer};
 use crate::etcd::etcdserverpb::watch_request::RequestUnion;
 use crate::etcd::etcdserverpb::watch_server::{Watch, WatchServer};
@@ -52,23 +54,22 @@ struct Peer {
 }
 
 impl SimulatedPeers {
-    /// Starts `count` stores, each at a port of its own on `ip`. They accept any client, and all have the
-    /// same certificate and key, in PEM format.
+    /// Starts a store for each of `ids`, at a port of its own on `ip`. The stores accept any client.
     ///
     /// # Errors
     /// If a port cannot be opened, or the certificate is invalid.
     pub async fn start(
-        count: u8,
+        ids: RangeInclusive<u8>,
         shape: Shape,
         ip: IpAddr,
-        certificate: &str,
-        key: &str,
+        credentials: &Credentials,
     ) -> Result<Self> {
-        let tls = ServerTlsConfig::new().identity(Identity::from_pem(certificate, key));
+        let identity = Identity::from_pem(&credentials.certificate, &credentials.key);
+        let tls = ServerTlsConfig::new().identity(identity);
         let mut servers = JoinSet::new();
         let mut peers = Vec::new();
 
-        for cluster in Shape::peer_ids(count) {
+        for cluster in ids {
             let store = Store::new(cluster, shape);
             let listener = TcpListener::bind((ip, 0)).await?;
             let address = listener.local_addr()?;

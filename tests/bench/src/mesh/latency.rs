@@ -22,10 +22,11 @@ use landbridge_lab::{
     Deployment, EncodedObject, Host, Lab, LabName, LabSpec, PodWiring, Programs,
     SimulatedKubernetesApi,
 };
+use landbridge_simulator::{Access, Credentials};
 use serde_json::json;
 use tokio::runtime::Runtime;
 
-use super::peers::{self, Access, Credentials, Peers};
+use super::peers::{self, Peers};
 use super::records::Size;
 use crate::source::apiserver::{self, Apiserver, CLUSTER, CLUSTER_ID, Source};
 use crate::source::objects::Size as OwnSize;

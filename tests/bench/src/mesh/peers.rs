@@ -1,6 +1,5 @@
 //! Simulated peers: each is a `landbridge-kvstore` on loopback with the records of a cluster. They do not read the apiserver.
 
-use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -8,11 +7,10 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 use etcd_client::{Certificate, Client, ConnectOptions, GetOptions, TlsOptions};
 use landbridge_kvstore_schema::{
-    Alias, ClusterName, EncryptionMode, LandbridgeRecord, Layout, Peer, StoreEndpoints,
-    Translation, used_ca_key,
+    EncryptionMode, LandbridgeRecord, Layout, StoreEndpoints, used_ca_key,
 };
 use landbridge_lab::{Etcd, EtcdMember};
-use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
+use landbridge_simulator::{Access, Credentials, add_peers};
 use rustix::thread::disable_transparent_huge_pages;
 use tempfile::TempDir;
 use tokio::time::sleep;
@@ -34,28 +32,6 @@ pub(super) struct Peers {
     /// Likewise for nodes.
     new_nodes: usize,
     _folder: TempDir,
-}
-
-/// What an apiserver needs to read a peer.
-pub(crate) struct Access {
-    pub(crate) name: ClusterName,
-    pub(crate) id: u8,
-    pub(crate) url: String,
-    pub(crate) pod_cidr: String,
-    pub(crate) node_cidr: String,
-    pub(crate) encryption: EncryptionMode,
-    pub(crate) endpoints: usize,
-    /// Whether the apiserver sees the peer with another ID and at an alias.
-    pub(crate) is_translated: bool,
-    pub(crate) credentials: Credentials,
-}
-
-/// All in PEM format.
-#[derive(Clone)]
-pub(crate) struct Credentials {
-    pub(crate) ca: String,
-    pub(crate) certificate: String,
-    pub(crate) key: String,
 }
 
 impl Peers {
@@ -161,81 +137,9 @@ impl Peers {
     }
 }
 
-impl Credentials {
-    /// Creates a CA, and one certificate for all stores and their clients.
-    pub(crate) fn generate() -> Result<Self> {
-        let mut ca = CertificateParams::default();
-        ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        ca.distinguished_name.push(DnType::CommonName, "peers");
-        let (ca_key, key) = (KeyPair::generate()?, KeyPair::generate()?);
-        let ca_pem = ca.self_signed(&ca_key)?.pem();
-        let names = ["*.mesh.cilium.io", "127.0.0.1"].map(str::to_owned);
-        let certificate =
-            CertificateParams::new(names)?.signed_by(&key, &Issuer::new(ca, ca_key))?;
-        Ok(Self {
-            ca: ca_pem,
-            certificate: certificate.pem(),
-            key: key.serialize_pem(),
-        })
-    }
-
-    /// Writes the files with the names that an apiserver expects.
-    fn write(&self, folder: &Path) -> Result<()> {
-        fs::create_dir_all(folder)
-            .with_context(|| format!("cannot create {}", folder.display()))?;
-        for (name, text) in [
-            ("ca.pem", &self.ca),
-            ("certificate.pem", &self.certificate),
-            ("key.pem", &self.key),
-        ] {
-            fs::write(folder.join(name), text).with_context(|| format!("cannot write {name}"))?;
-        }
-        Ok(())
-    }
-}
-
-/// Makes the apiserver with this store and data directory read `peers`.
-pub(crate) async fn add(store: &mut Client, data_dir: &Path, peers: &[Access]) -> Result<()> {
-    let mut records = Vec::new();
-    for Access {
-        name,
-        id,
-        url,
-        pod_cidr,
-        node_cidr,
-        encryption,
-        credentials,
-        is_translated,
-        ..
-    } in peers
-    {
-        credentials.write(&data_dir.join("peers").join(name.as_str()))?;
-        let mut peer = Peer {
-            encryption: *encryption,
-            id: (*id).into(),
-            endpoints: vec![url.clone()],
-            ca_certificate: credentials.ca.clone(),
-            pod_cidrs: vec![pod_cidr.parse()?],
-            node_cidrs: Some(vec![node_cidr.parse()?]),
-            node_addresses: Vec::new(),
-            unconfirmed_until: None,
-            flow_relays: Vec::new(),
-            translation: Translation::default(),
-            is_cilium: false,
-            given_urls: Vec::new(),
-            forwarding: None,
-        };
-        if *is_translated {
-            translate(&mut peer)?;
-        }
-        records.push((Peer::key(name).to_string(), peer.encode()));
-    }
-    write(store, records).await.map(drop)
-}
-
 /// Adds `peers`, and waits until the apiserver has copied their endpoints.
 pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access]) -> Result<()> {
-    add(store, data_dir, peers).await?;
+    add_peers(store, data_dir, peers).await?;
 
     let start = Instant::now();
     let count = GetOptions::new().with_prefix().with_count_only();
@@ -261,20 +165,5 @@ pub(super) async fn connect(store: &mut Client, data_dir: &Path, peers: &[Access
         }
     }
     eprintln!("{} peers copied in {:.1?}", peers.len(), start.elapsed());
-    Ok(())
-}
-
-/// Changes a peer's record as if its ID and its pod CIDR were in use.
-fn translate(peer: &mut Peer) -> Result<()> {
-    const ID_OFFSET: u16 = 100;
-
-    let alias = format!("244.{}.0.0/16", peer.id).parse()?;
-    peer.translation = Translation {
-        real_id: Some(peer.id),
-        aliases: vec![Alias::new(peer.pod_cidrs[0], alias)?],
-        ..Translation::default()
-    };
-    peer.id += ID_OFFSET;
-    peer.pod_cidrs = vec![alias];
     Ok(())
 }

@@ -69,7 +69,9 @@ fn add_node_ports(scene: &Scene, shape: Shape) -> Result<()> {
         service["spec"]["type"] = json!("NodePort");
         scene.apply(&format!("node-port-{index}"), [service])?;
 
-        scene.wait_for_keys("landbridge/local/services/shop/", index + 1)?;
+        scene
+            .mesh
+            .wait_for_keys("landbridge/local/services/shop/", index + 1)?;
         sleep(CHANGE_PAUSE);
     }
     Ok(())
@@ -84,9 +86,9 @@ fn kill_nodes(scene: &Scene, shape: Shape) -> Result<()> {
         };
         let log_start = scene.log_position();
 
-        scene.nodes.kill(node);
+        scene.mesh.nodes.kill(node);
         ensure!(
-            scene.nodes.send_notice_about(node),
+            scene.mesh.nodes.send_notice_about(node),
             "no node can send a notice"
         );
 
@@ -110,13 +112,13 @@ fn measure_with_agents(scene: &Scene, shape: Shape, figures: &mut Figures) -> Re
         (1..LARGE_SERVICE_BACKENDS).map(|number| backend(number, true)),
     )?;
     scene.apply("changing-pod", [backend(0, true)])?;
-    scene.wait_for_keys(
+    scene.mesh.wait_for_keys(
         "landbridge/local/pods/shop/",
         shape.pods + LARGE_SERVICE_BACKENDS,
     )?;
     scene.wait_until_applied()?;
 
-    let mut agents = scene.connect_agents(shape.nodes)?;
+    let mut agents = scene.mesh.connect_agents(shape.nodes)?;
     scene.wait_until_idle()?;
 
     let bytes_before = agents.received_bytes()?;

@@ -123,7 +123,7 @@ pub(super) fn measure(programs: &Programs, scale: Scale, figures: &mut Figures) 
     kill_process(agent, Signal::CONT)?;
     without_agent?.record(UNASSISTED_PACKETS_LOST, UNASSISTED_PACKET_DELAY, figures);
 
-    figures.set_count(PLAIN_PACKETS, scene.nodes.counts().plain);
+    figures.set_count(PLAIN_PACKETS, scene.mesh.nodes.counts().plain);
     Ok(())
 }
 
@@ -156,9 +156,9 @@ impl Rest {
             SHORT_REST_TIME
         };
 
-        let before = scene.nodes.counts();
+        let before = scene.mesh.nodes.counts();
         let cpu_share = usage::total_cpu_share(&scene.node_pids()?, time)?;
-        let sent = scene.nodes.counts() - before;
+        let sent = scene.mesh.nodes.counts() - before;
 
         let packet_count = u32::try_from(sent.all.saturating_sub(sent.pod_packets))?;
         Ok(Self {
@@ -221,7 +221,7 @@ fn restart_and_rotate(scene: &mut Scene, traffic: &Traffic, figures: &mut Figure
     end_phase(scene, DEAD_AFTER_RESTART, dead_count, figures)?;
 
     let rotation_start = scene.log_position();
-    let packets_before = scene.nodes.counts();
+    let packets_before = scene.mesh.nodes.counts();
     let has_rotated = scene.rotate_keys()?;
     figures.set_count(FAILED_ROTATIONS, u64::from(!has_rotated));
 
@@ -234,7 +234,7 @@ fn restart_and_rotate(scene: &mut Scene, traffic: &Traffic, figures: &mut Figure
         end_phase(scene, DEAD_AFTER_NEW_KEY, dead_count, figures)?;
         figures.set_count(
             HANDSHAKES,
-            (scene.nodes.counts() - packets_before).handshakes,
+            (scene.mesh.nodes.counts() - packets_before).handshakes,
         );
     }
 
@@ -244,11 +244,14 @@ fn restart_and_rotate(scene: &mut Scene, traffic: &Traffic, figures: &mut Figure
 
 /// Records the false verdicts of a phase, together with the figures that apply to the run so far.
 fn end_phase(scene: &Scene, metric: Metric, dead_count: u64, figures: &mut Figures) -> Result<()> {
-    scene.check_simulator()?;
+    scene.mesh.check_for_losses()?;
 
     figures.set_count(metric, dead_count);
-    figures.set(HANDSHAKE_WAIT, millis(scene.nodes.longest_handshake_wait()));
-    figures.set_count(PLAIN_PACKETS, scene.nodes.counts().plain);
+    figures.set(
+        HANDSHAKE_WAIT,
+        millis(scene.mesh.nodes.longest_handshake_wait()),
+    );
+    figures.set_count(PLAIN_PACKETS, scene.mesh.nodes.counts().plain);
     Ok(())
 }
 
@@ -281,8 +284,8 @@ impl FirstPackets {
         }
         sleep(FIRST_PACKET_TIMEOUT);
 
-        scene.check_simulator()?;
-        let arrivals = scene.nodes.arrivals();
+        scene.mesh.check_for_losses()?;
+        let arrivals = scene.mesh.nodes.arrivals();
         let mut delays: Vec<_> = departures
             .iter()
             .filter_map(|(number, departure)| {
@@ -307,14 +310,18 @@ impl FirstPackets {
 
 /// This also shows that the agent still notices a node that is really dead.
 fn kill_node_in_use(scene: &Scene, figures: &mut Figures) -> Result<()> {
-    let node = scene.nodes.last_used_node().context("no node is in use")?;
+    let node = scene
+        .mesh
+        .nodes
+        .last_used_node()
+        .context("no node is in use")?;
 
     let log_start = scene.log_position();
     let killed_at = Instant::now();
-    scene.nodes.kill(node);
+    scene.mesh.nodes.kill(node);
 
     sleep(NOTICE_DELAY);
-    if !scene.nodes.send_notice_about(node) {
+    if !scene.mesh.nodes.send_notice_about(node) {
         eprintln!("  no node could send a notice");
     }
 

@@ -77,7 +77,7 @@ pub(super) fn measure(programs: &Programs, scale: Scale, figures: &mut Figures) 
 /// The costs are divided by the time in which the changes were made, even if delivering them takes longer.
 fn measure_changes(scene: &mut Scene, agent_count: u32, figures: &mut Figures) -> Result<()> {
     scene.add_own_objects(Shape::of_nodes(agent_count))?;
-    let mut agents = scene.connect_agents(agent_count)?;
+    let mut agents = scene.mesh.connect_agents(agent_count)?;
     scene.wait_until_idle()?;
 
     let apiserver = scene.apiserver_pid()?;
@@ -87,7 +87,7 @@ fn measure_changes(scene: &mut Scene, agent_count: u32, figures: &mut Figures) -
 
     let started = Instant::now();
     for number in 1..=CHANGE_COUNT {
-        scene.peers.change_pod();
+        scene.mesh.peers.change_pod();
         sleep((started + CHANGE_INTERVAL * number).saturating_duration_since(Instant::now()));
     }
     scene.wait_until_done()?;

@@ -39,7 +39,9 @@ pub(super) fn measure(programs: &Programs, scale: Scale, figures: &mut Figures) 
     };
     let mut scene = Scene::start(programs, plan)?;
     scene.apply("policies", (0..POD_COUNT).map(policy))?;
-    scene.wait_for_keys("landbridge/local/policies/", POD_COUNT.into())?;
+    scene
+        .mesh
+        .wait_for_keys("landbridge/local/policies/", POD_COUNT.into())?;
     scene.connect_peers()?;
 
     let meter = ChangeMeter::new(scene.agent_pid()?)?;
@@ -55,7 +57,7 @@ pub(super) fn measure(programs: &Programs, scale: Scale, figures: &mut Figures) 
     let mut measure = |change: fn(&mut SimulatedPeers)| {
         meter.measure(CHANGE_COUNT, || {
             for _ in 0..CHANGE_COUNT {
-                change(&mut scene.peers);
+                change(&mut scene.mesh.peers);
                 sleep(CHANGE_PAUSE);
             }
             scene.wait_until_done()

@@ -32,12 +32,13 @@ pub(super) fn measure(programs: &Programs, scale: Scale, figures: &mut Figures) 
 
     let prefix = Area::Health.prefix();
     let options = WatchOptions::new().with_prefix();
-    let mut writes =
-        scene.with_store(async |store| Ok(store.watch(prefix.as_str(), Some(options)).await?))?;
+    let mut writes = scene
+        .mesh
+        .with_store(async |store| Ok(store.watch(prefix.as_str(), Some(options)).await?))?;
 
     let mut written_bytes = 0;
     for _ in 0..EVENT_COUNT {
-        scene.peers.add_node();
+        scene.mesh.peers.add_node();
 
         let counting = async {
             while let Some(response) = writes.message().await? {
@@ -47,7 +48,9 @@ pub(super) fn measure(programs: &Programs, scale: Scale, figures: &mut Figures) 
             }
             bail!("the store has ended the watch")
         };
-        scene.with_store(async |_| timeout(EVENT_INTERVAL, counting).await.unwrap_or(Ok(())))?;
+        scene
+            .mesh
+            .with_store(async |_| timeout(EVENT_INTERVAL, counting).await.unwrap_or(Ok(())))?;
     }
 
     let seconds = (EVENT_INTERVAL * EVENT_COUNT).as_secs_f64();

@@ -2,35 +2,26 @@
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::net::IpAddr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result, ensure};
-use etcd_client::{Certificate, Client, ConnectOptions, GetOptions, Identity, TlsOptions};
 use landbridge_demo::layer7;
-use landbridge_kvstore_schema::{EncryptionMode, Keyspace, Kind, Layout};
+use landbridge_kvstore_schema::{Keyspace, Kind};
 use landbridge_lab::{
     Deployment, Flags, Host, Lab, LabName, LabSpec, PodWiring, Programs, try_wait_until,
 };
 use landbridge_simulator::{
-    NODE_SUBNETS, OWN_CLUSTER, OWN_POD_CIDR, Shape, SimulatedAgents, SimulatedNodes,
-    SimulatedPeers, cluster_name, manifests,
+    OWN_CLUSTER, OWN_POD_CIDR, STORE_PORT, SYNC_TIMEOUT, Shape, SimulatedMesh, cluster_name,
+    manifests,
 };
 use serde_json::{Value, json};
-use tokio::runtime::Runtime;
-use tokio::time::timeout;
 
-use crate::mesh::peers::{self, Access, Credentials};
 use crate::usage;
 
 const NODE: &str = "a1";
-const ROUTER: &str = "wan";
 const METRICS_ADDRESS: &str = "127.0.0.1:9962";
-const STORE_PORT: u16 = 2379;
 
-/// How long a build may take to read a mesh, before it counts as unable to run the case.
-const SYNC_TIMEOUT: Duration = Duration::from_mins(5);
 /// How long the programs may stay busy after a change, before they are measured anyway.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(40);
 /// The programs are idle if they use less than this share of a core during [`IDLE_PERIOD`].
@@ -54,17 +45,9 @@ pub(super) struct Plan {
 
 /// The fields are dropped in their order, so programs and sockets are gone before the lab is removed.
 pub(super) struct Scene {
-    pub(super) peers: SimulatedPeers,
-    pub(super) nodes: SimulatedNodes,
-    /// A client of the real store, with the rights of an administrator.
-    store: Client,
-    /// Its threads are in the router's network namespace.
-    runtime: Runtime,
+    pub(super) mesh: SimulatedMesh,
     pub(super) cluster: Deployment,
     pub(super) node: Host,
-    router: Host,
-    credentials: Credentials,
-    plan: Plan,
     programs: Programs,
     _lab: Lab,
 }
@@ -78,38 +61,13 @@ impl Scene {
         let lab = Lab::start(spec)?;
         let node = lab.host(NODE)?;
 
-        let router = lab.host(ROUTER)?;
-        for subnet in NODE_SUBNETS {
-            router.shell(&format!("ip route add local {subnet} dev lo"))?;
-        }
-        let nodes = router.inside(|| SimulatedNodes::start(plan.peers))??;
         let cluster = start_cluster(&lab, &node, programs, plan.real_pods)?;
-
-        let runtime = router.inside(Runtime::new)??;
-        let credentials = Credentials::generate()?;
-        let gateway = gateway_of(&node)?;
-        let (peers, store) = router.inside(|| {
-            runtime.block_on(async {
-                let Credentials {
-                    certificate, key, ..
-                } = &credentials;
-                let peers =
-                    SimulatedPeers::start(plan.peer_count, plan.peers, gateway, certificate, key)
-                        .await?;
-                anyhow::Ok((peers, connect_as_admin(&cluster, &node).await?))
-            })
-        })??;
+        let peer_ids = Shape::peer_ids(plan.peer_count);
 
         Ok(Self {
-            peers,
-            nodes,
-            store,
-            runtime,
+            mesh: SimulatedMesh::start(&lab, &cluster, peer_ids, plan.peers)?,
             cluster,
             node,
-            router,
-            credentials,
-            plan,
             programs: programs.clone(),
             _lab: lab,
         })
@@ -117,35 +75,7 @@ impl Scene {
 
     /// Connects all peers at once, and waits until the agent has applied their records.
     pub(super) fn connect_peers(&self) -> Result<()> {
-        let encryption = if self.plan.peers.is_encrypted {
-            EncryptionMode::On
-        } else {
-            EncryptionMode::Off
-        };
-        let access = |(id, url)| Access {
-            name: cluster_name(id),
-            id,
-            url,
-            pod_cidr: Shape::peer_pod_cidr(id).to_string(),
-            node_cidr: Shape::peer_node_cidr(id).to_string(),
-            encryption,
-            endpoints: 0,
-            is_translated: false,
-            credentials: self.credentials.clone(),
-        };
-        let accesses: Vec<_> = self.peers.urls().map(access).collect();
-        let data_dir = self.cluster.data();
-        self.with_store(async |store| peers::add(store, data_dir, &accesses).await)?;
-
-        // The apiserver writes the canaries after all records of a peer.
-        let deadline = Instant::now() + SYNC_TIMEOUT;
-        for access in accesses {
-            let keyspace = Keyspace {
-                layout: Layout::Cache,
-                cluster: access.name,
-            };
-            self.wait_for_keys_until(&keyspace.canary(Kind::Services), 1, deadline)?;
-        }
+        self.mesh.connect_peers()?;
         self.wait_until_applied()
     }
 
@@ -158,15 +88,18 @@ impl Scene {
         )?;
 
         let own = Keyspace::state(cluster_name(OWN_CLUSTER));
-        self.wait_for_keys(own.watch_prefix(Kind::Nodes).as_str(), shape.nodes + 1)?;
-        self.wait_for_keys("landbridge/local/pods/shop/", shape.pods)?;
+        self.mesh
+            .wait_for_keys(own.watch_prefix(Kind::Nodes).as_str(), shape.nodes + 1)?;
+        self.mesh
+            .wait_for_keys("landbridge/local/pods/shop/", shape.pods)?;
         self.add_services(shape.services)
     }
 
     /// Adds the global services with the first `count` numbers, and waits until the agent has them.
     pub(super) fn add_services(&self, count: u32) -> Result<()> {
         self.apply("services", (0..count).map(manifests::service))?;
-        self.wait_for_keys("landbridge/local/services/shop/", count)?;
+        self.mesh
+            .wait_for_keys("landbridge/local/services/shop/", count)?;
         self.wait_until_applied()
     }
 
@@ -183,52 +116,11 @@ impl Scene {
         Ok(())
     }
 
-    pub(super) fn connect_agents(&self, count: u32) -> Result<SimulatedAgents> {
-        let url = store_url(&self.node)?;
-        let pki_folder = self.cluster.data().join("pki");
-        self.with_store(async |_| SimulatedAgents::connect(&url, &pki_folder, count).await)
-    }
-
-    /// Runs `work` on the router, with a client of the real store.
-    pub(super) fn with_store<T: Send>(
-        &self,
-        work: impl AsyncFnOnce(&mut Client) -> Result<T> + Send,
-    ) -> Result<T> {
-        let mut store = self.store.clone();
-        let runtime = &self.runtime;
-
-        self.router.inside(|| {
-            let outcome = runtime.block_on(async { timeout(SYNC_TIMEOUT, work(&mut store)).await });
-            outcome.context("the store does not respond")?
-        })?
-    }
-
-    /// Waits until the real store has at least `count` keys with `prefix`.
-    pub(super) fn wait_for_keys(&self, prefix: &str, count: u32) -> Result<()> {
-        self.wait_for_keys_until(prefix, count, Instant::now() + SYNC_TIMEOUT)
-    }
-
-    fn wait_for_keys_until(&self, prefix: &str, count: u32, deadline: Instant) -> Result<()> {
-        let what = format!("the store to have {count} keys below {prefix}");
-        let time_left = deadline.saturating_duration_since(Instant::now());
-
-        Ok(try_wait_until(&what, time_left, || {
-            let options = GetOptions::new().with_prefix().with_count_only();
-            let response =
-                self.with_store(async |store| Ok(store.get(prefix, Some(options)).await?))?;
-            ensure!(
-                response.count() >= count.into(),
-                "it has {}",
-                response.count()
-            );
-            Ok(())
-        })?)
-    }
-
     /// Waits until the agent's maps reflect what the store has now, and the programs are idle.
     pub(super) fn wait_until_applied(&self) -> Result<()> {
-        let response =
-            self.with_store(async |store| Ok(store.get("cilium/.heartbeat", None).await?))?;
+        let response = self
+            .mesh
+            .with_store(async |store| Ok(store.get("cilium/.heartbeat", None).await?))?;
         let revision = response
             .header()
             .context("the store has sent no header")?
@@ -381,20 +273,6 @@ impl Scene {
         ensure!(total > 0, "the agent has no connection to the store");
         Ok(total)
     }
-
-    /// Fails if the simulator has lost packets, because the real node would get the blame for them.
-    pub(super) fn check_simulator(&self) -> Result<()> {
-        let sockets = self.router.shell("cat /proc/net/udp")?;
-        let mut drop_counts = sockets
-            .lines()
-            .skip(1)
-            .filter_map(|line| line.split_whitespace().last());
-        ensure!(
-            drop_counts.all(|count| count == "0"),
-            "the simulator has lost packets"
-        );
-        Ok(())
-    }
 }
 
 /// Counts the nodes that were unreachable at the end of the first part of a log, or became so in the second.
@@ -457,28 +335,6 @@ fn start_cluster(lab: &Lab, node: &Host, programs: &Programs, pod_count: u8) -> 
         folder.path(),
         flags,
     )?)
-}
-
-/// Returns the router's address in the subnet of `node`.
-fn gateway_of(node: &Host) -> Result<IpAddr> {
-    let routes: Value = serde_json::from_str(&node.shell("ip -4 -json route show default")?)?;
-    let gateway = routes[0]["gateway"].as_str();
-    Ok(gateway.context("the node has no default route")?.parse()?)
-}
-
-fn store_url(node: &Host) -> Result<String> {
-    let ip = node.address().context("the node has no address")?;
-    Ok(format!("https://{ip}:{STORE_PORT}"))
-}
-
-async fn connect_as_admin(cluster: &Deployment, node: &Host) -> Result<Client> {
-    let read = |name: &str| fs::read(cluster.data().join("pki").join(name));
-    let tls = TlsOptions::new()
-        .ca_certificate(Certificate::from_pem(read("ca.crt")?))
-        .identity(Identity::from_pem(read("admin.crt")?, read("admin.key")?));
-
-    let options = ConnectOptions::new().with_tls(tls);
-    Ok(Client::connect([store_url(node)?], Some(options)).await?)
 }
 
 #[cfg(test)]
