@@ -33,15 +33,22 @@ const SELECTION: [(Fault, &[&str]); 3] = [
 
 #[test]
 fn clients_and_status_agree_during_selected_faults() {
-    run(Addresses::Distinct, &SELECTION);
+    run(Addresses::Distinct, 0, &SELECTION);
 }
 
 #[test]
 fn clients_and_status_agree_in_clusters_with_equal_addresses() {
-    run(Addresses::Equal, &SELECTION[..1]);
+    run(Addresses::Equal, 0, &SELECTION[..1]);
 }
 
-fn run(addresses: Addresses, selection: &[(Fault, &[&str])]) {
+/// Above 256 nodes, agents probe only some nodes, open sessions on demand, and store only a summary of their report.
+#[test]
+fn clients_and_status_agree_in_a_large_mesh() {
+    let selection = [(Fault::CutOffCluster, &["tcp", "udp"][..])];
+    run(Addresses::Distinct, 300, &selection);
+}
+
+fn run(addresses: Addresses, simulated_nodes: u32, selection: &[(Fault, &[&str])]) {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
@@ -51,6 +58,7 @@ fn run(addresses: Addresses, selection: &[(Fault, &[&str])]) {
     let mut matrix = Matrix::new(Settings {
         programs: Programs::beside_this().unwrap(),
         addresses,
+        simulated_nodes,
         rate: 6,
         timeout: Duration::from_secs(4),
         duration: Duration::from_secs(10),

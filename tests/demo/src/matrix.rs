@@ -70,6 +70,8 @@ pub struct Settings {
     /// The build to test.
     pub programs: Programs,
     pub addresses: Addresses,
+    /// The number of simulated nodes in further peers of cluster a. It is rounded up to peers of equal size.
+    pub simulated_nodes: u32,
     /// New connections per second for each kind of client. Half of them use IPv6.
     pub rate: u32,
     /// How long a client waits for a response.
@@ -138,8 +140,7 @@ impl Matrix {
         let reusable_scene = self.scene.take().filter(|scene| scene.setup == setup);
         let mut scene = match reusable_scene {
             Some(scene) => scene,
-            None => Scene::start(&self.settings.programs, setup, self.settings.addresses)
-                .context("cannot start the clusters")?,
+            None => Scene::start(&self.settings, setup).context("cannot start the clusters")?,
         };
         let outcome = self.observe(&mut scene, fault, &clients);
         if let Some(folder) = &self.settings.logs {

@@ -29,7 +29,7 @@ use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{Ipv4PacketInfo, RcvBufForce};
 
 use self::packets::{Content, Envelope, Received, VXLAN_PORT};
-use self::sessions::{Sessions, to_packet};
+use self::sessions::{Pair, Sessions, to_packet};
 use crate::shape::{NodeId, Shape, cluster_name};
 
 /// The UDP port at which the pods of peers send each datagram back.
@@ -105,6 +105,8 @@ enum Transport {
 struct Path {
     node: NodeId,
     real_node: Ipv4Addr,
+    /// The real node's source port, which NAT may have changed.
+    real_port: u16,
     transport: Transport,
 }
 
@@ -225,7 +227,7 @@ impl Shared {
                     });
                 }
                 Ok(WgKind::Data(data)) => {
-                    if let Some(decrypted) = self.sessions.decrypt(path.node, data)
+                    if let Some(decrypted) = self.sessions.decrypt(path.pair(), data)
                         && let Some(vxlan) = packets::vxlan_in(&decrypted)
                     {
                         self.receive_vxlan(path, vxlan);
@@ -245,7 +247,7 @@ impl Shared {
 
             if let Some(response) = self
                 .sessions
-                .accept(handshake.path.node, handshake.initiation)
+                .accept(handshake.path.pair(), handshake.initiation)
             {
                 self.send(handshake.path, &response);
             }
@@ -323,13 +325,13 @@ impl Shared {
         }
 
         let packet = packets::in_ip_packet(vxlan, path.node.ip(), path.real_node)?;
-        self.send(path, &self.sessions.encrypt(path.node, &packet)?)
+        self.send(path, &self.sessions.encrypt(path.pair(), &packet)?)
     }
 
     fn send(&self, path: Path, datagram: &[u8]) -> Option<()> {
         let port = match path.transport {
             Transport::Vxlan => VXLAN_PORT,
-            Transport::WireGuard => WIREGUARD_PORT,
+            Transport::WireGuard => path.real_port,
         };
         let source = Some(path.node.ip().into());
         let destination = SocketAddr::from((path.real_node, port));
@@ -347,11 +349,19 @@ impl Shared {
 }
 
 impl Path {
+    const fn pair(self) -> Pair {
+        Pair {
+            node: self.node,
+            real_node: self.real_node,
+        }
+    }
+
     fn of(batch: &udp::Batch<'_>, transport: Transport) -> Option<Self> {
         match (batch.source.ip(), batch.destination?) {
             (IpAddr::V4(real_node), IpAddr::V4(destination)) => Some(Self {
                 node: NodeId::at(destination)?,
                 real_node,
+                real_port: batch.source.port(),
                 transport,
             }),
             _ => None,

@@ -37,6 +37,14 @@ pub(crate) struct Args {
     /// Put all clusters behind NAT that admits only the border port, and the store and invite ports of cluster a
     #[arg(long, conflicts_with = "equal_addresses")]
     firewalls: bool,
+    /// Connect cluster a to further peers with this many simulated nodes, so that it behaves as in a large mesh
+    #[arg(
+        long,
+        value_name = "N",
+        default_value_t = 0,
+        conflicts_with = "equal_addresses"
+    )]
+    simulated_nodes: u32,
     /// Folder with the programs to test [default: the programs of this build]
     #[arg(long, value_name = "DIR")]
     programs: Option<PathBuf>,
@@ -113,6 +121,7 @@ impl Args {
         Ok(Settings {
             programs,
             addresses,
+            simulated_nodes: self.simulated_nodes,
             rate: self.rate,
             timeout: Duration::from_secs(self.timeout),
             duration: Duration::from_secs(self.seconds),

@@ -29,6 +29,7 @@ pub(super) fn measure(programs: &Programs, options: &Options) -> Result<Vec<Row>
     let mut matrix = Matrix::new(Settings {
         programs: programs.clone(),
         addresses: Addresses::Distinct,
+        simulated_nodes: 0,
         rate: RATE,
         timeout: TIMEOUT,
         duration: Duration::from_secs(seconds),

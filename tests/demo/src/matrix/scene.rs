@@ -12,15 +12,16 @@ use landbridge_lab::{
     ClusterAddresses, Deployment, Firewall, Flags, Host, Lab, LabName, LabSpec, PodWiring, Process,
     Programs, WAIT_TIMEOUT, try_wait_until,
 };
+use landbridge_simulator::{Shape, SimulatedMesh};
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
-use super::Addresses;
 use super::borders::Layout;
 use super::clients::{Backend, Cell, Client, Family, Frontend, Origin};
 use super::manifests::{self, EXTERNAL_IP_CIDRS, EXTERNAL_IPS, GATEWAY_IPS};
 use super::probe::{Certificate, LISTENING, Role};
 use super::spillover::Flows;
+use super::{Addresses, Settings};
 use crate::mesh::{alias_in, config_in, write_config};
 
 /// The node of the clients, at which external traffic enters.
@@ -36,6 +37,10 @@ pub(super) const BACKEND_POD: &str = "backend";
 pub(super) const AGENT: &str = "landbridge-agent";
 pub(super) const PROXY: &str = "landbridge-proxy";
 pub(super) const WIREGUARD: &str = "landbridge-wireguard";
+
+/// The cluster IDs of simulated peers follow those of the real clusters.
+const FIRST_SIMULATED_ID: u8 = 4;
+const MAX_SIMULATED_PEER_NODES: u32 = 1000;
 
 /// The settings with which all clusters start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -60,6 +65,7 @@ pub(super) struct Scene {
     pub(super) processes: Vec<Process>,
     /// The programs of a hostile tenant, which end with their fault.
     pub(super) tenant_processes: Vec<Process>,
+    simulated_mesh: Option<SimulatedMesh>,
     clusters: Vec<Deployment>,
     pub(super) lab: Lab,
     pub(super) programs: Programs,
@@ -78,7 +84,10 @@ pub(super) struct Scene {
 
 impl Scene {
     /// Starts and connects the clusters. They have no services yet.
-    pub(super) fn start(programs: &Programs, setup: Setup, addresses: Addresses) -> Result<Self> {
+    pub(super) fn start(settings: &Settings, setup: Setup) -> Result<Self> {
+        let programs = &settings.programs;
+        let addresses = settings.addresses;
+
         let mut spec = LabSpec::new(LabName::unique("matrix")?)
             .with_clusters(3, 1, 3)
             .with_pods(PodWiring::Unwired);
@@ -118,6 +127,7 @@ impl Scene {
             servers: BTreeMap::new(),
             processes: Vec::new(),
             tenant_processes: Vec::new(),
+            simulated_mesh: None,
             clusters,
             lab,
             programs: programs.clone(),
@@ -136,8 +146,34 @@ impl Scene {
             scene.ip(ROUTER, &format!("route add {external_ip} via {node_ip}"))?;
         }
         scene.open_ports()?;
+
+        // The real clusters connect while the mesh is already large.
+        scene.add_simulated_peers(settings.simulated_nodes)?;
         scene.connect()?;
         Ok(scene)
+    }
+
+    /// Connects cluster a to encrypted peers that together have at least `node_count` nodes, with a pod on each.
+    fn add_simulated_peers(&mut self, node_count: u32) -> Result<()> {
+        if node_count == 0 {
+            return Ok(());
+        }
+
+        let peer_count = node_count.div_ceil(MAX_SIMULATED_PEER_NODES);
+        let last_id = u8::try_from(u32::from(FIRST_SIMULATED_ID) + peer_count - 1)
+            .context("there are not enough cluster IDs for the simulated nodes")?;
+        let nodes = node_count.div_ceil(peer_count);
+        let shape = Shape {
+            pods: nodes,
+            is_encrypted: true,
+            ..Shape::of_nodes(nodes)
+        };
+
+        let ids = FIRST_SIMULATED_ID..=last_id;
+        let mesh = SimulatedMesh::start(&self.lab, self.cluster(Backend::A), ids, shape)?;
+        mesh.connect_peers()?;
+        self.simulated_mesh = Some(mesh);
+        Ok(())
     }
 
     fn open_ports(&self) -> Result<()> {
