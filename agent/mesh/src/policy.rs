@@ -73,6 +73,7 @@ use crate::{FullMap, LocalNode, MapContents, MapLimits, Problem};
 
 pub use explanation::{PolicyExplanation, PolicyLookup, PolicyMatch};
 pub(crate) use hosts::HOST;
+pub(crate) use identity_updates::EditedRules;
 pub use name::PolicyName;
 pub(crate) use named_ports::Subject;
 pub use nearest_rule::NearestRule;
@@ -240,8 +241,8 @@ impl Policies {
     }
 
     /// Whether any rule lists the addresses of pods, which count only if their node is known.
-    pub(crate) fn list_addresses(&self) -> bool {
-        !self.by_address.is_empty()
+    pub(crate) fn has_address_rules(&self) -> bool {
+        !self.by_address.is_empty() || self.receivers.has_any_addresses()
     }
 
     /// Returns the identity, named ports and labels from which the last [`Policies::rule_sets_of`]
@@ -363,14 +364,14 @@ impl Policies {
     /// Updates the labels of an identity of `cluster`; `None` means that the identity was deleted.
     /// Returns whether the policies have to be compiled again.
     ///
-    /// If `edited_keys` is given, the compiled rules are up to date. Where possible, they are then
-    /// [edited in place](identity_updates), and the changed keys are added to `edited_keys`.
+    /// If `edited_rules` is given, the compiled rules are up to date. Where possible, they are then
+    /// [edited in place](identity_updates), and the changed keys are added to `edited_rules`.
     pub(crate) fn set_labels(
         &mut self,
         cluster: &ClusterName,
         identity: NumericIdentity,
         labels: Option<&Labels>,
-        edited_keys: Option<&mut BTreeSet<PolicyKey>>,
+        edited_rules: Option<&mut EditedRules>,
     ) -> bool {
         self.selectors_by_address.update(identity, labels);
         let changed_selectors = self.selectors.update(identity, labels);
@@ -388,7 +389,7 @@ impl Policies {
         }
 
         let edited =
-            edited_keys.and_then(|keys| self.edit_rules(identity, &changed_selectors, keys));
+            edited_rules.and_then(|rules| self.edit_rules(identity, &changed_selectors, rules));
         edited.is_none()
     }
 

@@ -23,7 +23,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use landbridge_bpf_maps::PolicyKey;
 use landbridge_kvstore_schema::{
     ClusterName, IpOrPrefix, IpPrefix, LocalPod, LocalService, NamespacedName, NumericIdentity,
     PathFault, RecordName,
@@ -32,6 +31,7 @@ use landbridge_kvstore_schema::{
 use super::Mesh;
 use super::hosts::KUBERNETES_API;
 use crate::nodes::ipcache::{is_single, node_of};
+use crate::policy::EditedRules;
 use crate::{NodeRef, PathQuality, Reachability};
 
 /// The inputs that have changed since the map contents were last computed.
@@ -42,7 +42,7 @@ pub(super) struct Changes {
     /// Whether the pods of this node, or anything that their policy rules depend on, have changed.
     pub(super) policies: bool,
     /// The policy map entries that [identity updates](crate::policy::identity_updates) have changed.
-    pub(super) rules: BTreeSet<PolicyKey>,
+    pub(super) rules: EditedRules,
     pub(super) all_services: bool,
     /// Whether the health of a node of this cluster has changed, on which announcements depend.
     pub(super) local_health: bool,

@@ -249,19 +249,22 @@ impl Mesh {
                 deletions,
                 &self.settings.limits,
             ),
-            scope: self.scope_of(&changes),
+            scope: self.scope_of(&changes, &nodes),
             nodes,
         })
     }
 
     /// Returns whether the pending changes affect only the BPF map entries of individual addresses
     /// and services, or larger parts of the maps.
-    fn scope_of(&self, changes: &Changes) -> PassScope {
+    fn scope_of(&self, changes: &Changes, nodes: &[NodeChange]) -> PassScope {
         let mut services = changes
             .services
             .iter()
             .filter_map(|name| self.records.services.get(name));
+
+        // A node can change without its record, if a service takes or frees one of its addresses.
         let has_parts = !changes.nodes.is_empty()
+            || !nodes.is_empty()
             || changes.policies
             || changes.all_services
             || changes.local_health
@@ -351,11 +354,11 @@ impl Mesh {
         actual: &MapContents,
         difference: &mut Difference,
     ) {
-        if changes.rules.is_empty() {
+        if changes.rules.keys.is_empty() {
             return;
         }
 
-        for key in &changes.rules {
+        for key in &changes.rules.keys {
             let desired_entry = self.policies.entry(key);
             let actual_entry = actual.policy.get(key);
             difference

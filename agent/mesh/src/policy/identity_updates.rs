@@ -28,9 +28,17 @@ use super::rule_sets::{Edit, RuleSet};
 use super::{Policies, ResolvedPolicy};
 use crate::MapLimits;
 
-/// The number of edited entries above which the policies are compiled instead. Each edit looks at
-/// all active rules, so one compilation is cheaper for a burst of identities.
-const MAX_EDITED_KEYS: usize = 1024;
+/// The number of identities after which the policies are compiled instead, until the next pass. Each
+/// edit looks at all active rules, so one compilation is cheaper for a burst of identities.
+const MAX_EDITED_IDENTITIES: usize = 16;
+
+/// The edits since the last pass.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct EditedRules {
+    /// The keys of the changed map entries.
+    pub(crate) keys: BTreeSet<PolicyKey>,
+    identity_count: usize,
+}
 
 /// Returns how many entries edits may add to a policy map that has `map_len` entries. The last
 /// quarter of the map is left to the compiler, which decides who gets it.
@@ -65,20 +73,21 @@ struct Edits {
 
 impl Policies {
     /// Edits the rules after `changed_selectors` have started or stopped matching `identity`, and
-    /// adds the keys of the changed map entries to `edited_keys`.
+    /// adds the keys of the changed map entries to `edited_rules`.
     ///
     /// Returns `None` if the policies have to be compiled instead.
     pub(super) fn edit_rules(
         &mut self,
         identity: NumericIdentity,
-        changed_selectors: &[Selector],
-        edited_keys: &mut BTreeSet<PolicyKey>,
+        changed_selectors: &BTreeSet<Selector>,
+        edited_rules: &mut EditedRules,
     ) -> Option<()> {
         let matches_others = |selector| {
             let identities = self.selectors.get(selector);
             identities.is_some_and(|identities| identities.iter().any(|other| *other != identity))
         };
-        if edited_keys.len() > MAX_EDITED_KEYS
+        edited_rules.identity_count += 1;
+        if edited_rules.identity_count > MAX_EDITED_IDENTITIES
             || !self.without_room.is_empty()
             || !changed_selectors.iter().all(matches_others)
         {
@@ -95,7 +104,9 @@ impl Policies {
 
         for (set, edit) in edits.by_set {
             let keys = edit.added.into_iter().chain(edit.removed);
-            edited_keys.extend(keys.map(|key| PolicyKey { set, ..key }));
+            edited_rules
+                .keys
+                .extend(keys.map(|key| PolicyKey { set, ..key }));
         }
         Some(())
     }
@@ -103,9 +114,11 @@ impl Policies {
     fn plan_edits(
         &self,
         identity: NumericIdentity,
-        changed_selectors: &[Selector],
+        changed_selectors: &BTreeSet<Selector>,
     ) -> Option<Edits> {
         let mut edits = Edits::default();
+        // Many groups of pods can share the rules of a policy.
+        let mut keys_by_section: BTreeMap<*const RuleSet, AllowedKeys> = BTreeMap::new();
 
         for (subject, sets) in &self.assigned {
             let policies = self.active.get(subject).map_or(&[][..], Vec::as_slice);
@@ -120,10 +133,17 @@ impl Policies {
                         continue;
                     };
 
-                    let keys = self.allowed_keys(name, rules, identity, changed_selectors)?;
-                    edits.by_section.insert(Arc::as_ptr(section), keys.edit());
-                    merged_keys.before.extend(keys.before);
-                    merged_keys.after.extend(keys.after);
+                    let keys = match keys_by_section.entry(Arc::as_ptr(section)) {
+                        Entry::Occupied(entry) => entry.into_mut(),
+                        Entry::Vacant(entry) => {
+                            let keys =
+                                self.allowed_keys(name, rules, identity, changed_selectors)?;
+                            edits.by_section.insert(*entry.key(), keys.edit());
+                            entry.insert(keys)
+                        }
+                    };
+                    merged_keys.before.extend(&keys.before);
+                    merged_keys.after.extend(&keys.after);
                 }
 
                 match edits.by_set.entry(set) {
@@ -157,7 +177,7 @@ impl Policies {
         record: &NamespacedName,
         rules: &[PolicyRule],
         identity: NumericIdentity,
-        changed_selectors: &[Selector],
+        changed_selectors: &BTreeSet<Selector>,
     ) -> Option<AllowedKeys> {
         let mut keys = AllowedKeys::default();
 
@@ -169,9 +189,14 @@ impl Policies {
                 if let PolicyPeer::Pods(selector) = peer
                     && let Some(identities) = self.selectors.get(selector)
                 {
-                    let matches = identities.contains(&identity);
-                    selects_now |= matches;
-                    selected_before |= matches != changed_selectors.contains(selector);
+                    let matches_now = identities.contains(&identity);
+                    let matched_before = if changed_selectors.contains(selector) {
+                        !matches_now
+                    } else {
+                        matches_now
+                    };
+                    selects_now |= matches_now;
+                    selected_before |= matched_before;
                 }
             }
             if !selected_before && !selects_now {
@@ -183,8 +208,12 @@ impl Policies {
 
             let rule_keys = RuleKeys::new(record, rule, &BTreeSet::new());
             for key in rule_keys.plain_keys(identity.0)? {
-                keys.before.extend(selected_before.then_some(key));
-                keys.after.extend(selects_now.then_some(key));
+                if selected_before {
+                    keys.before.insert(key);
+                }
+                if selects_now {
+                    keys.after.insert(key);
+                }
             }
         }
         Some(keys)

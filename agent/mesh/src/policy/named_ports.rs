@@ -184,6 +184,11 @@ impl Receivers {
         self.clusters.get(cluster).map_or(0, |ports| ports.count)
     }
 
+    /// Whether the named ports of any cluster need egress rules for individual pod IPs.
+    pub(super) fn has_any_addresses(&self) -> bool {
+        self.clusters.values().any(|ports| ports.has_addresses)
+    }
+
     /// Whether a cluster's named ports need egress rules for individual pod IPs.
     pub(super) fn has_addresses(&self, cluster: &ClusterName) -> bool {
         self.clusters

@@ -637,8 +637,9 @@ fn new_id(
     taken_ids: &BTreeSet<PolicySet>,
     inherited: &BTreeMap<PolicySet, Fingerprint>,
 ) -> PolicySet {
-    // Only a plain set can be in the maps under another ID than its hash. For the same reason, the
-    // entries under its hash may belong to other pods, and must not be overwritten.
+    // The previous agent may have edited plain sets. Such a set is in the maps under the hash of its
+    // former rules. So this set may already have an ID there, and its own hash may be the ID of an
+    // edited set that other pods use.
     let may_be_edited = rule_set.is_plain() && !inherited.is_empty();
     if may_be_edited {
         let fingerprint = rule_set.fingerprint();

@@ -48,8 +48,8 @@ impl SelectorCache {
         &mut self,
         identity: NumericIdentity,
         labels: Option<&Labels>,
-    ) -> Vec<Selector> {
-        let mut changed_selectors = Vec::new();
+    ) -> BTreeSet<Selector> {
+        let mut changed_selectors = BTreeSet::new();
         for (selector, selected) in &mut self.0 {
             let is_selected = labels.is_some_and(|labels| selector.selects(labels));
             let has_changed = if is_selected {
@@ -59,7 +59,7 @@ impl SelectorCache {
             };
 
             if has_changed {
-                changed_selectors.push(selector.clone());
+                changed_selectors.insert(selector.clone());
             }
         }
         changed_selectors

@@ -210,7 +210,7 @@ impl Peer {
 }
 
 /// The identity that the BPF programs find for an address outside of the mesh.
-fn identity_at(desired: &MapContents, address: IpAddr) -> u32 {
+pub(crate) fn identity_at(desired: &MapContents, address: IpAddr) -> u32 {
     longest_match(&desired.cidrs, &address.into()).map_or(reserved::WORLD, |entry| entry.identity)
 }
 
@@ -529,7 +529,12 @@ proptest! {
         put(&mut mesh, &policy("shop/p0", &after)).unwrap();
         delete(&mut mesh, &policy("shop/p2", &before[2]));
         let after = [after, before[1].clone()];
-        prop_assert_eq!(mesh.desired(), mesh_with(&identities(new), &after).desired());
+        let desired = mesh.desired();
+
+        // A rule set that was edited in place keeps its ID, which a new agent finds in the maps.
+        let mut new_mesh = mesh_with(&identities(new), &after);
+        new_mesh.inherit_rule_sets(&desired);
+        prop_assert_eq!(desired, new_mesh.desired());
     }
 }
 

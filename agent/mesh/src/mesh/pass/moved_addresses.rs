@@ -76,7 +76,7 @@ impl Mesh {
         let limit = limit + changes.addresses.len();
         for address in cidrs.iter().flat_map(|cidr| self.addresses_within(*cidr)) {
             changes.addresses.insert(address);
-            changes.policies |= self.policies.list_addresses();
+            changes.policies |= self.policies.has_address_rules();
             if changes.addresses.len() > limit {
                 return None;
             }
@@ -302,7 +302,7 @@ impl Mesh {
 
         let has_host_entries =
             self.policies.are_for_nodes() || !self.hosts.node_addresses.is_empty();
-        changes.policies |= has_host_entries || self.policies.list_addresses();
+        changes.policies |= has_host_entries || self.policies.has_address_rules();
         cidrs
     }
 

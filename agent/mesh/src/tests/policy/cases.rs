@@ -52,7 +52,12 @@ fn an_identity_that_no_rule_selects_causes_no_computation() {
         put(&mut mesh, &identity_record(cluster, 7, &[("app", "other")])).unwrap();
         assert!(!mesh.needs_policies(), "{cluster}");
     }
-    put(&mut mesh, &identity_record("b", 8, &[("app", "cart")])).unwrap();
+
+    // A few selected identities are edited into the rules, but a burst is compiled.
+    for index in 8..40 {
+        let selected = identity_record("b", index, &[("app", "cart")]);
+        put(&mut mesh, &selected).unwrap();
+    }
     assert!(mesh.needs_policies());
 }
 
@@ -109,7 +114,7 @@ fn policies_can_name_clusters_before_they_connect() {
 }
 
 #[test]
-fn a_new_identity_leads_to_a_new_rule_set() {
+fn a_new_identity_is_added_to_the_rule_set_in_use() {
     let carts = PolicyPeer::Pods(selector(vec![expression(
         "app",
         LabelOperator::In,
@@ -120,9 +125,8 @@ fn a_new_identity_leads_to_a_new_rule_set() {
     put(&mut mesh, &identity_record("c", 1, &[("app", "cart")])).unwrap();
     let after = mesh.desired();
     let set = |desired: &MapContents| desired.endpoints.values().next().unwrap().ingress;
-    assert_ne!(set(&before), set(&after));
+    assert_eq!(set(&before), set(&after));
     assert_eq!(entries(&after).len(), entries(&before).len() + 1);
-    // The old set is deleted and not changed, because endpoints may still use it.
     assert!(after.policy.keys().all(|key| key.set == set(&after)));
 }
 
