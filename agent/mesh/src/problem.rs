@@ -115,7 +115,7 @@ pub enum Problem {
     #[error("node {node} is ignored: it has no usable address")]
     NodeWithoutAddress { node: NodeRef },
     #[error(
-        "some nodes of cluster {cluster} are unreachable: they do not fit into BPF map {} with {} entries; raise \
+        "some nodes of cluster {cluster} have no tunnel: they do not fit into BPF map {} with {} entries; raise \
          --map-size {}=… of the agent", map.name, map.size, map.name
     )]
     NodesWithoutRoom { cluster: ClusterName, map: FullMap },

@@ -122,6 +122,8 @@ pub(crate) struct Reconciler {
     is_dirty: bool,
     /// The earliest time at which the next reconciliation may start, unless it is urgent.
     next_pass: Instant,
+    /// The CPU time that the last computation of all map contents took.
+    full_pass_cpu_time: Duration,
     /// The earliest time at which outdated problems may cause a full recomputation.
     next_problem_check: Instant,
     /// Whether pod sockets must be checked for stale backends, because a backend, an address or a
@@ -205,6 +207,7 @@ impl Reconciler {
             progress: StoreProgress::new(node.took_over_maps),
             repairs: RepairSchedule::default(),
             time_since_route_audit: Duration::ZERO,
+            full_pass_cpu_time: Duration::ZERO,
             next_problem_check: Instant::now(),
             reachability: Arc::default(),
             faults: Faults::default(),
@@ -656,10 +659,10 @@ impl Reconciler {
 
         let duration = begin.elapsed();
         self.outputs.pass_duration.observe(duration.as_secs_f64());
-        // After a failed BPF map write, delay the next reconciliation by `MAX_PAUSE`, because an
-        // immediate retry would fail again.
+        // After a failed BPF map write, an immediate retry would fail again. Each retry computes
+        // everything, so a large mesh needs a longer pause.
         let pause = if self.datapath.has_failed_writes() {
-            MAX_PAUSE
+            MAX_PAUSE.max(self.full_pass_cpu_time * BATCH_FACTOR)
         } else {
             pause_after(duration, scope)
         };
@@ -749,8 +752,9 @@ impl Reconciler {
         let cpu_time_before = thread_cpu_time();
         let pass = self.mesh.pass(self.datapath.maps());
         if pass.scope == PassScope::Everything {
-            let cpu_time = thread_cpu_time().saturating_sub(cpu_time_before);
-            self.next_problem_check = Instant::now() + cpu_time * PROBLEM_CHECK_FACTOR;
+            self.full_pass_cpu_time = thread_cpu_time().saturating_sub(cpu_time_before);
+            self.next_problem_check =
+                Instant::now() + self.full_pass_cpu_time * PROBLEM_CHECK_FACTOR;
         }
 
         let relabelled_pods = self.note_stale_backends(&pass);

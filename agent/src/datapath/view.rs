@@ -600,7 +600,7 @@ impl NodeState<'_> {
             lost_nodes: self.mesh.lost_nodes(),
             relabelled: self.datapath.relabelled_addresses(),
         };
-        let is_in_mesh = self.mesh.is_in_mesh();
+        let is_tracked = self.mesh.is_tracked();
 
         let is_stale = |connection: &ServiceConnection| {
             let SocketTranslation {
@@ -621,7 +621,7 @@ impl NodeState<'_> {
                 backend,
                 backend_port,
                 &events,
-                |backend_address| is_in_mesh(backend_address.into()),
+                |backend_address| is_tracked(backend_address.into()),
             )
         };
         connections.iter().map(is_stale).collect()

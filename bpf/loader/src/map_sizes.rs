@@ -217,16 +217,21 @@ impl MapSizes {
         self.cidrs - self.cidrs / 4
     }
 
-    /// Returns the size of the `CIDRS` map. The part that policies may not use is enlarged until it
-    /// has room for the pod CIDRs of all nodes.
+    /// Returns the size of the `CIDRS` map. A quarter of `cidrs` is meant for the pod CIDRs of the
+    /// first [`NODES_LEN`] nodes.
     pub const fn all_cidrs(&self) -> u32 {
-        self.cidrs + self.nodes.saturating_sub(self.cidrs / 4)
+        self.cidrs + self.extra_trie_entries()
     }
 
-    /// Returns the size of the `ENCRYPTED` map, which has an entry for each node, and entries for
-    /// the pod CIDRs of clusters.
+    /// Returns the size of the `ENCRYPTED` map.
     pub const fn encrypted(&self) -> u32 {
-        self.nodes + (ENCRYPTED_LEN - NODES_LEN)
+        ENCRYPTED_LEN + self.extra_trie_entries()
+    }
+
+    /// Returns the entries that each trie gets for the nodes beyond the first [`NODES_LEN`]. Nodes that
+    /// do not fit into the other maps need such entries too, and unused ones take no memory.
+    const fn extra_trie_entries(&self) -> u32 {
+        4 * self.nodes.saturating_sub(NODES_LEN)
     }
 
     /// Returns the size of the event ring buffer in bytes. The kernel requires whole pages, and an

@@ -51,6 +51,9 @@ pub struct NodeNumber(pub u32);
 impl NodeNumber {
     /// The address is not reached through a tunnel: it is on this node or outside of the mesh.
     pub const NONE: Self = Self(0);
+    /// The address is on a node that does not fit into the `NODES` array. The lookup of this number
+    /// fails, so packets to and from a tunnel are dropped, as they are for a deleted node.
+    pub const UNUSABLE: Self = Self(u32::MAX);
 }
 
 /// Security identity and node of an address or a range. Value of the `IPCACHE_REST` and `CIDRS` maps.

@@ -63,11 +63,6 @@ impl MapLimits {
         self.nodes - self.nodes.div_ceil(32)
     }
 
-    /// Returns the number of `ipcache` entries that nodes may use. The rest is reserved for pods.
-    pub(crate) const fn node_addresses(&self) -> usize {
-        self.ipcache - self.ipcache / 8
-    }
-
     /// Returns the number of entries that services may use in each map.
     ///
     /// The rest of the `services` map is reserved for node addresses. The rest of `backends` and

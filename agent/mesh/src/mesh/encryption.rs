@@ -69,8 +69,8 @@ impl Mesh {
             nodes.remove(&change.name);
         }
 
-        // A node may not have an endpoint at another node's address. Only a node with a published
-        // endpoint or with a translated address can have one.
+        // An endpoint is ignored if its IP belongs to another node. So the changed nodes also affect
+        // each node that publishes one of their IPs as an endpoint, or has it as its real node IP.
         let versions = changes.iter().flat_map(NodeChange::versions);
         let claims: BTreeSet<IpPrefix> = versions
             .flat_map(MeshNode::claims)
@@ -294,8 +294,8 @@ impl Mesh {
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,
     ) -> impl Iterator<Item = (CidrKey, u32)> {
-        let nodes =
-            self.with_numbers(nodes.filter(|node| self.encryption.is_required(&node.name.cluster)));
+        let nodes = self
+            .with_any_numbers(nodes.filter(|node| self.encryption.is_required(&node.name.cluster)));
         nodes.map(|(number, node)| (cidr_key(IpPrefix::host(node.underlay)), number.0))
     }
 

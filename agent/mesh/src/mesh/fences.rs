@@ -242,7 +242,6 @@ impl Mesh {
                 };
                 if confirmed < required
                     && !self.local.is_this_node(&name)
-                    && !self.is_without_room(&name)
                     && let Some(node) = topology.node(&name)
                 {
                     stale_nodes.push(StaleNode { node, confirmed });

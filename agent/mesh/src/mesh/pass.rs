@@ -27,9 +27,9 @@ use landbridge_kvstore_schema::{
 };
 
 use super::{Changes, Mesh};
-use crate::nodes::address_room::{AddressRoom, Admission};
+use crate::nodes::address_quotas::{AddressQuotas, Admission, Applicant};
 use crate::nodes::ipcache;
-use crate::nodes::node_room::NodeRoom;
+use crate::nodes::node_quota::NodeQuota;
 use crate::nodes::topology::Topology;
 use crate::services::node_ports::node_port_keys;
 use crate::services::{ChangedFrontends, node_ports_of};
@@ -84,8 +84,8 @@ pub(super) struct LastPass {
     /// Whether any cluster has published an IP record for a whole CIDR instead of a single address.
     /// See [`ipcache::Ipcache::has_cidr_records`].
     has_cidr_records: bool,
-    address_room: AddressRoom,
-    node_room: NodeRoom,
+    address_quotas: AddressQuotas,
+    node_quota: NodeQuota,
     /// The host ports of this node's pods, as returned by [`Mesh::host_ports`].
     host_ports: Vec<(IpAddr, NamespacedName, HostPort)>,
     node_problems: Vec<Problem>,
@@ -106,6 +106,13 @@ struct Difference {
 struct RecordEntry<'a> {
     cluster: &'a ClusterName,
     entry: IpcacheEntry,
+}
+
+/// An address that needs an ipcache entry and has none yet.
+struct NewEntry {
+    address: IpAddr,
+    /// The cluster that publishes the address, if the entry may be left out of a full map.
+    optional_in: Option<ClusterName>,
 }
 
 impl Mesh {
@@ -169,12 +176,15 @@ impl Mesh {
 
     /// Returns how much of [`MapLimits::nodes`](crate::MapLimits::nodes) the other nodes use.
     pub const fn pod_cidr_count(&self) -> usize {
-        self.caches.last_pass.node_room.pod_cidr_count()
+        self.caches.last_pass.node_quota.pod_cidr_count()
     }
 
-    /// Whether another node was left out of the maps because they are full.
-    pub(super) fn is_without_room(&self, node: &NodeRef) -> bool {
-        self.caches.last_pass.node_room.has_refused() && self.numbers.get(node).is_none()
+    /// Returns a predicate that is true for the addresses that have an ipcache entry for as long as
+    /// their pod or node exists.
+    pub fn is_tracked(&self) -> impl Fn(IpAddr) -> bool {
+        let is_in_mesh = self.is_in_mesh();
+        let quotas = &self.caches.last_pass.address_quotas;
+        move |ip| is_in_mesh(ip) && !quotas.is_left_out(ip)
     }
 
     /// Returns the problems that were found while computing the map contents.
@@ -379,7 +389,7 @@ impl Mesh {
     /// Adds the desired and actual ipcache entries of the changed addresses to `difference`. A local
     /// pod takes precedence over a node address, and a node address over an IP record.
     ///
-    /// Returns `None` if the room in the map has to be divided among the clusters again.
+    /// Returns `None` if the map has to be divided among the clusters again.
     fn compute_addresses(
         &mut self,
         topology: &Topology,
@@ -387,45 +397,40 @@ impl Mesh {
         actual: &MapContents,
         difference: &mut Difference,
     ) -> Option<()> {
-        let room = &self.caches.last_pass.address_room;
-        if room.has_become_sufficient(self.ip_record_count()) {
-            return None;
-        }
-        let mut map_len = actual.ipcache.len();
-        let mut has_conflicts = false;
-
         let endpoints: &BTreeMap<Address, Endpoint> = if changes.policies {
             &difference.desired.endpoints
         } else {
             &actual.endpoints
         };
+        let ipcache = self.ipcache(topology);
+        let mut new_entries = Vec::new();
+        let mut has_conflicts = false;
 
         for ip in &changes.addresses {
             let address = Address::from(*ip);
-            let (record_entry, has_claims) = self.entry_of_records(topology, *ip);
+            let (record, has_claims) = self.entry_of_records(topology, *ip);
 
             // Only a full recomputation reports address conflicts. If this address has a conflict,
             // note that the list of reported problems is out of date.
-            let conflicts_with_local_pod =
-                record_entry.is_some() && endpoints.contains_key(&address);
+            let conflicts_with_local_pod = record.is_some() && endpoints.contains_key(&address);
             has_conflicts |= has_claims || conflicts_with_local_pod;
 
-            let node_entry = self
-                .ipcache(topology)
-                .entry_of_node(*ip, &self.observed.node_addresses);
+            let node_entry = ipcache.entry_of_node(*ip, &self.observed.node_addresses);
             let own_entry = endpoints
                 .get(&address)
                 .map(ipcache::local_entry)
                 .or(node_entry);
-            let mut entry = own_entry.or(record_entry.map(|record| record.entry));
+            let entry = own_entry.or(record.map(|record| record.entry));
+            let actual_entry = actual.ipcache.get(&address);
 
-            if entry.is_some() && !actual.ipcache.contains_key(&address) {
-                let publisher = record_entry.filter(|_| own_entry.is_none());
-                match room.admit(publisher.map(|record| record.cluster), map_len) {
-                    Admission::Accepted => map_len += 1,
-                    Admission::Refused => entry = None,
-                    Admission::NeedsNewShares => return None,
-                }
+            if entry.is_some() && actual_entry.is_none() {
+                let optional_record = record.filter(|record| {
+                    own_entry.is_none() && ipcache.is_optional(record.cluster, *ip, record.entry)
+                });
+                new_entries.push(NewEntry {
+                    address: *ip,
+                    optional_in: optional_record.map(|record| record.cluster.clone()),
+                });
             }
 
             difference
@@ -435,17 +440,50 @@ impl Mesh {
             difference
                 .actual
                 .ipcache
-                .extend(actual.ipcache.get(&address).map(|entry| (address, *entry)));
+                .extend(actual_entry.map(|entry| (address, *entry)));
         }
 
         self.has_old_problems |= has_conflicts;
-        Some(())
+        self.admit_addresses(changes, &new_entries, actual, difference)
     }
 
-    /// Returns the number of IP records of all clusters.
-    fn ip_record_count(&self) -> usize {
-        let counts = self.clusters().map(|(_, records)| records.ips().len());
-        counts.sum()
+    /// Removes the `new_entries` for which the ipcache has no space from `difference`. Returns `None`
+    /// if the map has to be divided among the clusters again.
+    fn admit_addresses(
+        &mut self,
+        changes: &Changes,
+        new_entries: &[NewEntry],
+        actual: &MapContents,
+        difference: &mut Difference,
+    ) -> Option<()> {
+        let quotas = &mut self.caches.last_pass.address_quotas;
+        for address in &changes.addresses {
+            quotas.forget(*address);
+        }
+
+        let unchanged_len = actual.ipcache.len() - difference.actual.ipcache.len();
+        let mut map_len = unchanged_len + difference.desired.ipcache.len() - new_entries.len();
+        for entry in new_entries {
+            let applicant = entry.optional_in.as_ref().map(|cluster| {
+                let peer = self.records.peers.get(cluster);
+                let records = peer.map_or(&self.records.own, |peer| &peer.records);
+                Applicant {
+                    address: entry.address,
+                    cluster,
+                    record_count: records.ips().len(),
+                }
+            });
+
+            match quotas.admit(applicant, map_len) {
+                Admission::Accepted => map_len += 1,
+                Admission::Refused => {
+                    difference.desired.ipcache.remove(&entry.address.into());
+                }
+                Admission::NeedsNewQuotas => return None,
+            }
+        }
+
+        (!quotas.are_obsolete(map_len)).then_some(())
     }
 
     /// Returns the ipcache entry for `ip` according to the IP records that the clusters publish,

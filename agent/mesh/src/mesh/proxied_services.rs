@@ -77,7 +77,7 @@ impl Mesh {
         previous: &BalancedServices,
     ) -> BalancedServices {
         let mut services = self.current_balanced_services(actual);
-        services.follow_backends(previous, actual, self.is_in_mesh());
+        services.follow_backends(previous, actual, self.is_tracked());
 
         // Always give the proxy each pod's namespace. It needs the namespaces for its quotas even
         // if it only enforces L7 policies.

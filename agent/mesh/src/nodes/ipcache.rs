@@ -21,6 +21,7 @@ use landbridge_kvstore_schema::{ClusterName, IpOrPrefix, IpPrefix, NumericIdenti
 
 use crate::address_ranges::{Range, cidr_key, covers};
 use crate::names::NodeRef;
+use crate::nodes::address_quotas::Demand;
 use crate::nodes::numbers::NodeNumbers;
 use crate::nodes::topology::{Claim, MeshNode, Topology};
 use crate::records::{IpOwner, Records};
@@ -102,42 +103,77 @@ impl<'a> Ipcache<'a> {
     }
 
     /// Returns the ipcache entries for a node's own addresses. The result may list an address
-    /// twice, in which case the first entry takes precedence. It is empty for a node that does not
-    /// fit into the maps.
+    /// twice, in which case the first entry takes precedence.
     fn addresses_of(
         &self,
         node: &'a MeshNode,
     ) -> impl Iterator<Item = (Address, IpcacheEntry)> + use<'a> {
-        let (identity, number) = if self.local.is_this_node(&node.name) {
-            (identity::HOST, Some(NodeNumber::NONE))
-        } else {
-            (identity::REMOTE_NODE, self.numbers.get(&node.name))
+        let (identity, number) = match self.number_of(node) {
+            Some(number) => (identity::REMOTE_NODE, number),
+            None => (identity::HOST, NodeNumber::NONE),
         };
         // A node's tunnel endpoint address is reached directly. All its other addresses are reached
         // through the tunnel, because only tunnel packets carry the sender's identity.
         let is_listed = move |ip: &IpAddr| node.has_tunnel_address() || node.internal.contains(ip);
-        let internal = node.underlay_addresses().filter(is_listed);
-        let internal = internal.filter_map(move |ip| {
-            let number = number?;
+        let internal = node.underlay_addresses().filter(is_listed).map(move |ip| {
             if ip == node.underlay {
-                Some((ip, NodeNumber::NONE))
+                (ip, NodeNumber::NONE)
             } else {
-                Some((ip, number))
+                (ip, number)
             }
         });
-        let overlay = node
-            .overlay_addresses()
-            .filter_map(move |ip| Some((ip, number?)));
+        let overlay = node.overlay_addresses().map(move |ip| (ip, number));
         internal
             .chain(overlay)
             .map(move |(ip, node)| (Address::from(ip), IpcacheEntry { identity, node }))
     }
 
+    /// Returns the number by which entries refer to a node, or `None` for this node.
+    fn number_of(&self, node: &MeshNode) -> Option<NodeNumber> {
+        if self.local.is_this_node(&node.name) {
+            return None;
+        }
+        Some(self.numbers.get(&node.name).unwrap_or(NodeNumber::UNUSABLE))
+    }
+
+    /// Whether the `entry` for a pod of `cluster` may be left out of a full map, because the pod CIDR
+    /// of its node leads to the same node.
+    pub(crate) fn is_optional(
+        &self,
+        cluster: &ClusterName,
+        ip: IpAddr,
+        entry: IpcacheEntry,
+    ) -> bool {
+        self.topology.node_with(ip).is_some_and(|node| {
+            node.name.cluster == *cluster
+                && !node.has(ip)
+                && self.number_of(node) == Some(entry.node)
+        })
+    }
+
+    /// Returns what the IP records of a cluster need of the map. Call this after adding them.
+    pub(crate) fn demand_of<'c>(&self, cluster: &'c ClusterName, records: &Records) -> Demand<'c> {
+        let single_ips = records.ips().keys().filter(|ip| is_single(**ip));
+        let mut addresses: Vec<IpAddr> = single_ips.map(|ip| ip.covered().network()).collect();
+
+        // A record can name an address with or without a prefix length.
+        addresses.sort_unstable();
+        addresses.dedup();
+        addresses.retain(|ip| {
+            let entry = self.addresses.get(&Address::from(*ip));
+            entry.is_some_and(|entry| self.is_optional(cluster, *ip, *entry))
+        });
+
+        Demand {
+            cluster,
+            record_count: records.ips().len(),
+            optional_addresses: addresses,
+        }
+    }
+
     /// Adds ipcache entries for the IP records of a cluster. Existing entries take precedence.
     /// Records that claim another cluster's addresses are reported together as one problem.
-    /// Single addresses beyond the first `limit` are left out.
-    pub(crate) fn add_records(&mut self, cluster: &ClusterName, records: &Records, limit: usize) {
-        let max_len = self.addresses.len().saturating_add(limit);
+    pub(crate) fn add_records(&mut self, cluster: &ClusterName, records: &Records) {
         let mut conflicting_ips = Vec::new();
         for (ip, owner) in records.ips() {
             self.has_cidr_records |= !is_single(*ip);
@@ -151,10 +187,6 @@ impl<'a> Ipcache<'a> {
                     continue;
                 }
             };
-
-            if is_single(*ip) && self.addresses.len() >= max_len {
-                continue;
-            }
 
             let existing = if is_single(*ip) {
                 *self
@@ -221,7 +253,7 @@ impl<'a> Ipcache<'a> {
             }
             // This yields no entry for local pods, because the local node has no index in the
             // `NODES` map. Their ipcache entries have already been added.
-            (Some(node), _) => self.numbers.get(&node.name),
+            (Some(node), _) => self.number_of(node),
             // If the IP record names no node, use no tunnel and let the underlay network route it.
             (None, None) => Some(NodeNumber::NONE),
             (None, Some(_)) => None,

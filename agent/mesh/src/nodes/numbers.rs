@@ -59,14 +59,20 @@ impl NodeNumbers {
     }
 
     /// Assigns each of `nodes` an index in the `NODES` map, and releases the indexes of all other
-    /// nodes. Returns whether every node has got an index below `map_len`. If not, the others get
-    /// one in the next update.
+    /// nodes. Returns the nodes for which no index below `map_len` was free.
     ///
     /// If `keep` is true, no indexes are released. Use this while `nodes` may be incomplete.
-    pub(crate) fn assign(&mut self, nodes: &[&MeshNode], map_len: usize, keep: bool) -> bool {
-        let mut is_complete = true;
+    pub(crate) fn assign<'a>(
+        &mut self,
+        nodes: &[&'a MeshNode],
+        map_len: usize,
+        keep: bool,
+    ) -> Vec<&'a MeshNode> {
+        let mut unnumbered_nodes = Vec::new();
         for node in nodes {
-            is_complete &= self.add(node, map_len).is_some();
+            if self.add(node, map_len).is_none() {
+                unnumbered_nodes.push(*node);
+            }
         }
 
         if !keep {
@@ -81,7 +87,7 @@ impl NodeNumbers {
                 .extract_if(.., |name, _| !current_names.contains(name));
             self.gaps.extend(removed_nodes.map(|(_, number)| number));
         }
-        is_complete
+        unnumbered_nodes
     }
 
     /// Returns a node's index in the `NODES` map, and assigns an index if the node is new. Returns

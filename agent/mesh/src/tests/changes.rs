@@ -12,6 +12,7 @@ use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::fixture::*;
+use super::policy::identity_at;
 use super::record_order::KEYS;
 use crate::{MapContents, MapLimits, MapWrite, Mesh, NodeChange, Pass, PassScope};
 
@@ -586,6 +587,12 @@ fn a_full_ipcache_refuses_the_largest_peer_once_and_recovers() {
     );
     assert!(!mesh.has_old_problems());
 
+    // Without its entry, a pod outside the pod CIDRs would count as an external address.
+    let outside = ip_record("b", "10.2.99.9", "172.30.2.1", identity("b", 1));
+    let (_, maps) = full_passes(&mut mesh, vec![Change::Put(outside)]);
+    assert!(has(&maps, "10.2.99.9"));
+    assert!(mesh.is_tracked()(ip("10.2.1.20")) && !mesh.is_tracked()(ip("10.2.1.219")));
+
     let (_, maps) = full_passes(&mut mesh, (10..30).map(small).map(Change::Put).collect());
     assert!((20..50).all(|number| has(&maps, &format!("10.3.1.{number}"))));
     assert!(!has(&maps, "10.2.1.219"));
@@ -602,58 +609,48 @@ fn full_maps_refuse_new_nodes_once_and_keep_the_old_ones() {
         let pod_cidr = format!("10.{subnet}.{number}.0/24");
         node(cluster, &format!("{cluster}{number}"), &node_ip, &pod_cidr)
     };
-    let few_nodes = MapLimits {
-        nodes: 16,
-        ..MapLimits::NONE
+    let (mut mesh, mut actual) = with_cart([]);
+    mesh.settings_mut().limits.nodes = 16;
+    mesh.recompute();
+    pass(&mut mesh, &mut actual);
+
+    let mut follow = |mesh: &mut Mesh, change: Change| {
+        apply(mesh, &change);
+        let pass = mesh.pass(&actual);
+        pass.writes.iter().for_each(|write| actual.apply(write));
+
+        assert!(actual.nodes.keys().all(|number| number.0 < 16));
+        (pass.scope, actual.clone())
     };
-    let few_addresses = MapLimits {
-        ipcache: 64,
-        ..MapLimits::NONE
-    };
 
-    for (limits, map_name) in [(few_nodes, "nodes"), (few_addresses, "ipcache")] {
-        let (mut mesh, mut actual) = with_cart([]);
-        mesh.settings_mut().limits = limits;
-        mesh.recompute();
-        pass(&mut mesh, &mut actual);
-
-        let mut follow = |mesh: &mut Mesh, change: Change| {
-            apply(mesh, &change);
-            let pass = mesh.pass(&actual);
-            for write in &pass.writes {
-                actual.apply(write);
-                assert!(actual.ipcache.len() <= limits.ipcache);
-                let last_number = actual.nodes.last_key_value().unwrap().0;
-                assert!((last_number.0 as usize) < limits.nodes);
-            }
-            (pass.scope, actual.clone())
-        };
-        let has = |maps: &MapContents, router: &str| maps.ipcache.contains_key(&address(router));
-
-        for number in 10..60 {
-            let (scope, _) = follow(&mut mesh, Change::Put(new_node("b", 2, number)));
-            assert_eq!(scope, PassScope::Parts, "{map_name}, node {number}");
-            assert!(!mesh.has_old_problems());
-        }
-        let [problem] = &mesh.problems()[..] else {
-            panic!("{:?}", mesh.problems())
-        };
-        let advice = format!("raise --map-size {map_name}=");
-        assert!(problem.to_string().contains(&advice), "{problem}");
-
-        // Cluster c sorts after the refused nodes, but a recomputation does not displace its node.
-        mesh.recompute();
-        let (_, maps) = follow(&mut mesh, Change::Put(new_node("b", 2, 60)));
-        assert!(has(&maps, "10.3.1.1") && !has(&maps, "10.2.59.1"));
-
-        for number in 10..59 {
-            follow(&mut mesh, Change::Delete(new_node("b", 2, number).0));
-        }
-        assert!(mesh.has_old_problems());
-        mesh.recompute();
-        let (_, maps) = follow(&mut mesh, Change::Delete(new_node("b", 2, 60).0));
-        assert!(has(&maps, "10.2.59.1") && mesh.problems().is_empty());
+    for number in 10..60 {
+        let (scope, _) = follow(&mut mesh, Change::Put(new_node("b", 2, number)));
+        assert_eq!(scope, PassScope::Parts, "node {number}");
+        assert!(!mesh.has_old_problems());
     }
+    let [problem] = &mesh.problems()[..] else {
+        panic!("{:?}", mesh.problems())
+    };
+    assert!(problem.to_string().contains("raise --map-size nodes="));
+
+    // Cluster c sorts after the refused nodes, but a recomputation does not displace its node.
+    mesh.recompute();
+    let (_, maps) = follow(&mut mesh, Change::Put(new_node("b", 2, 60)));
+    assert!(has_tunnel(&maps, "10.3.1.1") && !has_tunnel(&maps, "10.2.59.1"));
+    assert_eq!(identity_at(&maps, ip("10.2.59.7")), unknown_pod("b"));
+
+    for number in 10..59 {
+        follow(&mut mesh, Change::Delete(new_node("b", 2, number).0));
+    }
+    assert!(mesh.has_old_problems());
+    mesh.recompute();
+    let (_, maps) = follow(&mut mesh, Change::Delete(new_node("b", 2, 60).0));
+    assert!(has_tunnel(&maps, "10.2.59.1") && mesh.problems().is_empty());
+}
+
+fn has_tunnel(maps: &MapContents, router: &str) -> bool {
+    let number = maps.ipcache[&address(router)].node;
+    maps.nodes.contains_key(&number)
 }
 
 #[test]
@@ -666,11 +663,12 @@ fn a_node_of_this_cluster_takes_the_room_of_a_peers_node() {
     for _ in 0..2 {
         mesh.recompute();
         let writes = mesh.pass(&actual).writes;
-        writes.iter().for_each(|write| actual.apply(write));
+        for write in &writes {
+            actual.apply(write);
+        }
     }
 
-    assert!(actual.ipcache.contains_key(&address("10.1.3.1")));
-    assert!(!actual.ipcache.contains_key(&address("10.3.1.1")));
+    assert!(has_tunnel(&actual, "10.1.3.1") && !has_tunnel(&actual, "10.3.1.1"));
     assert!(!mesh.has_old_problems());
 }
 

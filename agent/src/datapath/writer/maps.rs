@@ -260,19 +260,21 @@ impl Maps {
         let mut last_number = last_node.map_or(0, |(number, _)| number.0);
         let mut routers = self.actual.routers.len();
         let mut cidrs = self.actual.cidrs.len();
+        let mut encrypted = self.actual.encrypted.len();
         for write in writes {
             match write {
                 MapWrite::SetNode(number, _) => last_number = last_number.max(number.0),
                 MapWrite::UpsertRouter(..) => routers += 1,
                 MapWrite::UpsertCidr(..) => cidrs += 1,
+                MapWrite::UpsertEncrypted(..) => encrypted += 1,
                 _ => {}
             }
         }
 
         let reserved = self.datapath.reserved();
         let needed = len(routers).max(last_number + 1);
-        if len(cidrs) > reserved.all_cidrs() {
-            needed.max(len(cidrs))
+        if len(cidrs) > reserved.all_cidrs() || len(encrypted) > reserved.encrypted() {
+            needed.max(reserved.nodes + 1)
         } else {
             needed
         }

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use landbridge_bpf_maps::{Address, CidrKey, IpcacheEntry};
+use landbridge_bpf_maps::{Address, CidrKey, IpcacheEntry, NodeNumber};
 use landbridge_kvstore_schema::IpPrefix;
 
 use super::{Difference, NodeChange};
@@ -23,7 +23,7 @@ impl Mesh {
         &self,
         nodes: impl Iterator<Item = &'a MeshNode>,
     ) -> (Cidrs, BTreeMap<Address, Address>) {
-        let nodes: Vec<_> = self.with_numbers(nodes).collect();
+        let nodes: Vec<_> = self.with_any_numbers(nodes).collect();
         let mut cidrs = self.caches.last_pass.cidr_records.clone();
         cidrs.extend(
             nodes
@@ -35,12 +35,13 @@ impl Mesh {
         // Mark the load balancer addresses that this node announces as belonging to no host, so
         // that the datapath refuses packets to them unless they match a service port.
         cidrs.extend(self.announced_keys().map(|key| (key, ipcache::UNUSED)));
-        (
-            cidrs,
-            self.policies
-                .cidr_identities
-                .routers(nodes.into_iter().map(|(_, node)| node)),
-        )
+
+        // A router address appears only in tunnels, which a node without a number cannot use.
+        let usable_nodes = nodes
+            .into_iter()
+            .filter(|(number, _)| *number != NodeNumber::UNUSABLE)
+            .map(|(_, node)| node);
+        (cidrs, self.policies.cidr_identities.routers(usable_nodes))
     }
 
     fn announced_keys(&self) -> impl Iterator<Item = CidrKey> {

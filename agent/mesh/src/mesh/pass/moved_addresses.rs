@@ -231,15 +231,17 @@ impl Mesh {
     /// that has priority does not fit.
     fn number_changed_nodes(&mut self, nodes: &[NodeChange]) -> Option<()> {
         let limits = self.settings.limits;
-        let room = &mut self.caches.last_pass.node_room;
+        let quota = &mut self.caches.last_pass.node_quota;
 
         // A node that was refused earlier may fit now, or may be gone.
-        self.has_old_problems |=
-            room.has_refused() && nodes.iter().any(|change| change.after.is_none());
+        let cidr_count = |node: &Option<MeshNode>| node.as_ref().map(|node| node.pod_cidrs.len());
+        let frees_entries =
+            |change: &NodeChange| cidr_count(&change.after) < cidr_count(&change.before);
+        self.has_old_problems |= quota.has_refused() && nodes.iter().any(frees_entries);
 
         for node in nodes.iter().filter_map(|change| change.before.as_ref()) {
             if self.numbers.get(&node.name).is_some() {
-                room.give_back(node);
+                quota.release(node);
             }
         }
 
@@ -250,14 +252,14 @@ impl Mesh {
             .filter_map(|change| change.after.as_ref())
             .partition(|node| is_local(node));
         for node in local_nodes.into_iter().chain(peer_nodes) {
-            if room.take(node, &limits) {
+            if quota.reserve(node, &limits) {
                 self.numbers.add(node, limits.nodes)?;
             } else if is_local(node) || self.numbers.get(&node.name).is_some() {
                 return None;
             }
         }
 
-        self.caches.last_pass.node_problems = room.problems();
+        self.caches.last_pass.node_problems = quota.problems(&limits);
         Some(())
     }
 

@@ -12,9 +12,9 @@ use landbridge_kvstore_schema::{
     HostPort, LocalPod, LocalService, NamespacedName, NumericIdentity,
 };
 
-use crate::nodes::address_room::{AddressRoom, Demand};
+use crate::nodes::address_quotas::AddressQuotas;
 use crate::nodes::ipcache::{self, Ipcache};
-use crate::nodes::node_room::NodeRoom;
+use crate::nodes::node_quota::NodeQuota;
 use crate::nodes::numbers;
 use crate::nodes::topology::{MeshNode, Topology};
 use crate::policy::{EndpointRules, HOST, IpFamilies, Policies, Subject};
@@ -46,6 +46,19 @@ impl Mesh {
         nodes.filter_map(|node| Some((self.numbers.get(&node.name)?, node)))
     }
 
+    /// Like [`Mesh::with_numbers`], but pairs the other nodes that have no index with
+    /// [`NodeNumber::UNUSABLE`].
+    pub(in crate::mesh) fn with_any_numbers<'a>(
+        &self,
+        nodes: impl Iterator<Item = &'a MeshNode>,
+    ) -> impl Iterator<Item = (NodeNumber, &'a MeshNode)> {
+        let others = nodes.filter(|node| !self.local.is_this_node(&node.name));
+        others.map(|node| {
+            let number = self.numbers.get(&node.name);
+            (number.unwrap_or(NodeNumber::UNUSABLE), node)
+        })
+    }
+
     /// Assigns an index in the `NODES` map to each node that fits into the maps, and returns the
     /// contents of that map.
     pub(super) fn number_nodes(&mut self, topology: &Topology) -> BTreeMap<NodeNumber, NodeEntry> {
@@ -57,13 +70,27 @@ impl Mesh {
             self.other_nodes(topology).partition(has_priority);
         nodes.extend(new_nodes);
 
-        let mut room = NodeRoom::default();
-        nodes.retain(|node| room.take(node, &limits));
+        let mut quota = NodeQuota::default();
+        let mut admitted_nodes = Vec::new();
+        for node in nodes {
+            if quota.reserve(node, &limits) {
+                admitted_nodes.push(node);
+            }
+        }
 
+        // The numbers of removed nodes are free only after this pass. Nodes that need them wait for
+        // the next full pass.
         let keep_others = !self.records.complete;
-        self.has_old_problems |= !self.numbers.assign(&nodes, limits.nodes, keep_others);
-        self.caches.last_pass.node_problems = room.problems();
-        self.caches.last_pass.node_room = room;
+        for node in self
+            .numbers
+            .assign(&admitted_nodes, limits.nodes, keep_others)
+        {
+            quota.release(node);
+            quota.refuse(node);
+            self.has_old_problems = true;
+        }
+        self.caches.last_pass.node_problems = quota.problems(&limits);
+        self.caches.last_pass.node_quota = quota;
 
         self.with_numbers(topology.nodes())
             .map(|(number, node)| (number, self.node_entry(node)))
@@ -77,38 +104,6 @@ impl Mesh {
         topology: &Topology,
         endpoints: &BTreeMap<Address, Endpoint>,
     ) -> BTreeMap<Address, IpcacheEntry> {
-        let map_size = self.settings.limits.ipcache;
-        let (mut ipcache, demand) =
-            self.addresses_within_room(topology, endpoints, &AddressRoom::default());
-
-        let room = AddressRoom::divide(map_size, &demand, &self.local.cluster);
-        if !room.is_sufficient() {
-            (ipcache, _) = self.addresses_within_room(topology, endpoints, &room);
-            ipcache.problems.extend(room.problems());
-        }
-
-        let Ipcache {
-            addresses,
-            cidrs,
-            has_cidr_records,
-            problems,
-            ..
-        } = ipcache;
-        self.caches.last_pass.address_room = room;
-        self.caches.last_pass.cidr_records = cidrs;
-        self.caches.last_pass.has_cidr_records = has_cidr_records;
-        self.caches.last_pass.address_problems = problems;
-        addresses
-    }
-
-    /// Builds the `IPCACHE` map with as many addresses of each cluster as `room` allows, and counts
-    /// the entries.
-    fn addresses_within_room<'a>(
-        &'a self,
-        topology: &'a Topology,
-        endpoints: &BTreeMap<Address, Endpoint>,
-        room: &AddressRoom,
-    ) -> (Ipcache<'a>, Demand) {
         let mut ipcache = self.ipcache(topology);
         ipcache.add_nodes(&self.observed.node_addresses);
         if let Some(address) = self.own_tunnel_address() {
@@ -121,20 +116,43 @@ impl Mesh {
         ipcache
             .addresses
             .extend(pods.map(|(address, pod)| (*address, ipcache::local_entry(pod))));
-
-        let mut demand = Demand {
-            fixed_len: ipcache.addresses.len(),
-            clusters: BTreeMap::new(),
-            record_count: self.ip_record_count(),
-        };
         for (cluster, records) in self.clusters() {
-            let len_before = ipcache.addresses.len();
-            ipcache.add_records(cluster, records, room.share(cluster));
-
-            let added_len = ipcache.addresses.len() - len_before;
-            demand.clusters.insert(cluster.clone(), added_len);
+            ipcache.add_records(cluster, records);
         }
-        (ipcache, demand)
+        let quotas = self.fit_into_map(&mut ipcache);
+
+        let Ipcache {
+            addresses,
+            cidrs,
+            has_cidr_records,
+            problems,
+            ..
+        } = ipcache;
+        self.caches.last_pass.address_quotas = quotas;
+        self.caches.last_pass.cidr_records = cidrs;
+        self.caches.last_pass.has_cidr_records = has_cidr_records;
+        self.caches.last_pass.address_problems = problems;
+        addresses
+    }
+
+    /// Leaves out addresses if the `IPCACHE` map is too small for all, and returns the quotas.
+    fn fit_into_map(&self, ipcache: &mut Ipcache<'_>) -> AddressQuotas {
+        let mut quotas = AddressQuotas::none(self.settings.limits.ipcache);
+        if quotas.is_enough_for(ipcache.addresses.len()) {
+            return quotas;
+        }
+
+        let own = ipcache.demand_of(&self.local.cluster, &self.records.own);
+        let peers = self.records.peers.iter();
+        let peers = peers.map(|(cluster, peer)| ipcache.demand_of(cluster, &peer.records));
+        let previous = &self.caches.last_pass.address_quotas;
+        quotas.divide(ipcache.addresses.len(), own, peers.collect(), previous);
+
+        for address in quotas.left_out() {
+            ipcache.addresses.remove(&address.into());
+        }
+        ipcache.problems.extend(quotas.problems());
+        quotas
     }
 
     /// Computes the complete `SERVICES` and `SOURCES` maps, including node ports and host ports.
