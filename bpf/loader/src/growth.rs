@@ -33,6 +33,8 @@ use crate::{batch, hooks};
 
 /// The factor by which a map grows. It is large because each growth reloads all programs.
 const FACTOR: u32 = 8;
+/// The size from which a map only doubles, because its memory then matters more than a reload.
+pub const LARGE_MAP_LEN: u32 = 1 << 19;
 
 /// A map that starts small and can grow.
 struct GrowingMap<'a> {
@@ -106,7 +108,12 @@ pub(crate) fn next_sizes(
     for (index, map) in growing(&mut sizes).into_iter().enumerate() {
         let limit = size_limits[index];
         while *map.size < needed_sizes[index].min(limit) {
-            *map.size = map.size.saturating_mul(FACTOR).min(limit);
+            let larger_size = if *map.size < LARGE_MAP_LEN {
+                LARGE_MAP_LEN.min(*map.size * FACTOR)
+            } else {
+                map.size.saturating_mul(2)
+            };
+            *map.size = larger_size.min(limit);
         }
     }
     sizes

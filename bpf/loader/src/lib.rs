@@ -86,6 +86,7 @@ pub use datapath_maps::{DatapathMaps, TrafficCounter};
 pub use error::{DatapathError, MapError};
 pub use events::{DatapathEvent, Events, LostEvents, Subscription};
 pub use gateway_addresses::GatewayAddressMap;
+pub use growth::LARGE_MAP_LEN;
 pub use hooks::Attachment;
 pub use kernel_features::{Feature, Kernel};
 pub use landbridge_bpf_maps as maps;

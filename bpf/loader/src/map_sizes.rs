@@ -83,7 +83,7 @@ pub struct MapSizes {
 impl Default for MapSizes {
     fn default() -> Self {
         Self {
-            ipcache: 1 << 19,
+            ipcache: 1 << 21,
             cidrs: 1 << 18,
             endpoints: 1 << 12,
             policy: 1 << 18,

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 use landbridge_agent_mesh::{MapContents, MapWrite, ServiceSpec};
 use landbridge_bpf_loader::{
-    Datapath, DatapathError, DatapathMaps, LargerMaps, MapError, MapSizes, UsedEntries,
+    Datapath, DatapathError, DatapathMaps, LARGE_MAP_LEN, LargerMaps, MapError, MapSizes,
+    UsedEntries,
 };
 use landbridge_bpf_maps::identity;
 use landbridge_bpf_verdict::packet::protocol::UDP;
@@ -227,7 +228,7 @@ impl Maps {
         // Reserve twice the needed entries: hash maps are faster while they are half empty, and the
         // array maps have unused gaps between services.
         self.grow(&MapSizes {
-            ipcache: len(ipcache).saturating_mul(2),
+            ipcache: ipcache_size_for(len(ipcache)),
             nodes: needed_nodes.saturating_mul(2),
             policy: len(policy).saturating_mul(2),
             services: len(services).saturating_mul(2),
@@ -429,6 +430,13 @@ impl Maps {
             })
             .collect()
     }
+}
+
+/// Returns the size that the ipcache should have for this many addresses. A large ipcache grows only
+/// when it is 7/8 full, because each doubling takes at least 36 MiB.
+fn ipcache_size_for(address_count: u32) -> u32 {
+    let half_empty = address_count.saturating_mul(2).min(LARGE_MAP_LEN);
+    half_empty.max(address_count.saturating_add(address_count / 7))
 }
 
 fn len(len: usize) -> u32 {
