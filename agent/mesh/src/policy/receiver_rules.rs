@@ -68,6 +68,25 @@ impl Receiver<'_> {
     }
 }
 
+/// Extends a deny rule to the pods of a cluster that have no ipcache entry, because the map is full or
+/// their record is late. Any of them may be one of the `selected_pods`.
+fn add_unknown_pods(rule: &PolicyRule, records: &Records, selected_pods: &mut Vec<Receiver<'_>>) {
+    let Some(cluster_id) = records.id() else {
+        return;
+    };
+    if !rule.deny {
+        return;
+    }
+
+    let by_identity = selected_pods.iter().filter(|pod| pod.address.is_none());
+    let port_sets: BTreeSet<_> = by_identity.map(|pod| pod.ports).collect();
+    selected_pods.extend(port_sets.into_iter().map(|ports| Receiver {
+        address: None,
+        identity: *cluster_id.identities().start(),
+        ports,
+    }));
+}
+
 impl PolicyContext<'_> {
     /// Resolves the port names in an egress rule to the ports of the destination pods, and adds
     /// rules for these ports.
@@ -89,8 +108,11 @@ impl PolicyContext<'_> {
         };
 
         for (cluster, records) in self.all_records() {
-            let selected_pods = self.selected(rule, cluster, records, receivers);
-            if self.is_within_limits(cluster, &selected_pods) {
+            let mut selected_pods = self.selected(rule, cluster, records, receivers);
+            let is_within_limits = self.is_within_limits(cluster, &selected_pods);
+            add_unknown_pods(rule, records, &mut selected_pods);
+
+            if is_within_limits {
                 for receiver in selected_pods {
                     receiver.add_rules(rule, verdict, list, rule_set);
                 }
@@ -108,8 +130,11 @@ impl PolicyContext<'_> {
     pub(super) fn receiver_entries(&self, rule: &PolicyRule, receivers: &Receivers) -> usize {
         let mut entries = 0;
         for (cluster, records) in self.all_records() {
-            let selected_pods = self.selected(rule, cluster, records, receivers);
-            if self.is_within_limits(cluster, &selected_pods) {
+            let mut selected_pods = self.selected(rule, cluster, records, receivers);
+            let is_within_limits = self.is_within_limits(cluster, &selected_pods);
+            add_unknown_pods(rule, records, &mut selected_pods);
+
+            if is_within_limits {
                 entries += selected_pods
                     .iter()
                     .map(|pod| pod.ports.len())

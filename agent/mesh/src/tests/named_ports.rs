@@ -225,6 +225,28 @@ fn allow_http_to(peers: Option<Vec<PolicyPeer>>) -> Policy {
     }
 }
 
+/// A pod is unknown while its record is late, or if the ipcache is full.
+#[test]
+fn a_denied_port_name_is_also_denied_at_unknown_pods() {
+    let all_pods = PolicyPeer::Pods(Selector::default());
+    let policies = [Policy {
+        egress: Some(vec![
+            PolicyRule::default(),
+            http_rule(Some(vec![all_pods]), true),
+        ]),
+        ..Policy::default()
+    }];
+    let mut mesh = mesh_of(&[(0, Some(80)); 5], &policies);
+
+    let content = mesh.desired();
+    let set = content.endpoints[&address("10.1.1.10")].egress;
+    for (cluster, pod) in [("a", "10.1.2.99"), ("b", "10.2.1.99")] {
+        let server = (unknown_pod(cluster), ip(pod));
+        assert!(!map_allows_at(&content, set, server, 6, 80), "{pod}");
+        assert!(map_allows_at(&content, set, server, 6, 81), "{pod}");
+    }
+}
+
 /// Adds 4,096 pods whose port `http` is 80 to the first identity of cluster b.
 fn add_many_remote_pods(mesh: &mut Mesh) {
     let (key, value) = records(5, (0, Some(80))).remove(0);
