@@ -418,8 +418,9 @@ impl Encryptor {
 
         match message {
             Message::Question(key) => {
+                let node = self.sender_with(plan, sender, key);
                 let is_known =
-                    self.failure.is_none() && self.sender_with(plan, sender, key).is_some();
+                    self.failure.is_none() && node.is_some_and(|node| plan.is_required(&node));
                 if is_known {
                     self.fast_polling_until = now + FAST_POLLING_TIME;
                     self.checks.send(sender, Message::Answer(key));
@@ -438,6 +439,8 @@ impl Encryptor {
                 }
                 is_next_key
             }
+            // This also counts while encryption is only prepared, because the switch waits for the
+            // sessions. A forged message can only cause additional sessions.
             Message::BehindNat(key) => {
                 let Some(node) = self.sender_with(plan, sender, key) else {
                     return false;
@@ -455,7 +458,7 @@ impl Encryptor {
         key: PublicKey,
     ) -> Option<NodeRef> {
         let node = self.peers.owner(key)?;
-        let is_sender = plan.is_required(node) && plan.nodes.get(node)?.router == Some(sender);
+        let is_sender = plan.nodes.get(node)?.router == Some(sender);
         is_sender.then(|| node.clone())
     }
 
