@@ -724,7 +724,11 @@ impl<'a> Services<'a> {
                 Location::ThisCluster
             },
             is_draining,
-            path_fault: node.as_ref().and_then(|node| self.path_fault(node)),
+            path_fault: if is_on_this_node {
+                None
+            } else {
+                node.as_ref().and_then(|node| self.path_fault(node))
+            },
             is_unreachable: !is_on_this_node
                 && node
                     .as_ref()

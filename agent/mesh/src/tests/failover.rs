@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use landbridge_bpf_maps::{Backend, ServiceKey};
 use landbridge_kvstore_schema::{
@@ -11,7 +12,7 @@ use landbridge_kvstore_schema::{
 use proptest::prelude::*;
 
 use super::fixture::*;
-use crate::{MapContents, MapLimits, Mesh, NodeRef, PassScope, PathQuality, Problem};
+use crate::{MapContents, MapLimits, Mesh, NodePath, NodeRef, PassScope, PathQuality, Problem};
 
 const HTTP: Port = ("http", Protocol::Tcp, 80);
 const VIP: &str = "10.96.0.10";
@@ -440,6 +441,37 @@ fn a_lossy_path_is_used_only_if_there_is_no_better_one() {
     )
     .unwrap();
     assert_eq!(split(&mut mesh), "2:100");
+}
+
+#[test]
+fn backends_on_this_node_stay_in_use_when_the_own_cluster_is_lossy() {
+    let good = NodePath {
+        reachable: true,
+        round_trip: Some(Duration::from_millis(1)),
+        mtu: None,
+        has_known_mtu: true,
+        delay: Some(Duration::from_millis(1)),
+        loss_percent: 0,
+        fault: None,
+        is_watched: true,
+    };
+    let lossy = NodePath {
+        fault: Some(PathFault::Lossy),
+        ..good
+    };
+    let paths = [("a2", lossy), ("a3", lossy), ("b1", good), ("b2", good)].map(|(name, path)| {
+        let node = NodeRef {
+            cluster: cluster(&name[..1]),
+            node: object(name),
+        };
+        (node, path)
+    });
+    let quality = PathQuality::default().next(&cluster("a"), &paths.into());
+    assert!(quality.degraded_clusters.contains_key(&cluster("a")));
+
+    let mut mesh = mesh_with(&service(failover(&["local", "b"], 0), 4));
+    mesh.set_path_quality(&quality);
+    assert_eq!(split(&mut mesh), "1:100");
 }
 
 #[test]
