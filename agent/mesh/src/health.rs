@@ -93,6 +93,11 @@ const CONFIRMATION_TIME: Duration = Duration::from_secs(5);
 const ESCALATION_WINDOW: Duration = Duration::from_secs(2);
 /// The number of additional nodes to probe in a cluster when one of its nodes fails or returns.
 const SAMPLES: usize = 4;
+/// The number of nodes of one cluster that this node probes only as their witness.
+const MAX_WITNESSED_NODES: usize = 32;
+/// The number of nodes in a sampled peer that get a notice. One would not be enough, because a node
+/// also replies to probes while its agent is down.
+const RECEIVERS_PER_PEER: usize = 3;
 
 /// Timing of health checks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -404,7 +409,11 @@ impl Prober {
     pub fn on_notice(&mut self, now: Instant, sender: &NodeRef, notice: &Notice, hops: u8) {
         let is_from_peer = sender.cluster != self.this_node.cluster;
         let is_allowed = !is_from_peer || sender.cluster == *notice.cluster();
-        if !is_allowed || self.directory.get(sender).is_none() {
+        let is_about_known_node = match notice {
+            Notice::Node(node) => *node == self.this_node || self.directory.get(node).is_some(),
+            Notice::Cluster(_) => true,
+        };
+        if !is_allowed || !is_about_known_node || self.directory.get(sender).is_none() {
             return;
         }
 
@@ -414,17 +423,16 @@ impl Prober {
         let is_sender_reachable = self.targets.get(sender).is_none_or(Target::is_reachable);
         let only_unreachable = !is_sender_reachable && matches!(notice, Notice::Cluster(_));
         self.probe_reported_nodes(now, notice, only_unreachable);
-        if hops == 0 || only_unreachable {
+        if only_unreachable {
             return;
         }
 
-        // The node at which a notice enters the cluster checks it, even without an interest of its
-        // own. The apiserver would otherwise not learn of a failed node that no local node uses.
-        if is_from_peer && let Notice::Node(node) = notice {
-            self.probe_once(node);
-            self.admit(now, Vec::new());
+        if let Notice::Node(node) = notice {
+            self.check_as_witness(now, node);
         }
-        self.pass_on(now, notice, hops);
+        if hops > 0 {
+            self.pass_on(now, notice, hops);
+        }
     }
 
     /// Returns when to call [`due`](Self::due) next, or `None` if there are no nodes to probe. The
@@ -683,6 +691,24 @@ impl Prober {
         self.targets.insert(node, target);
     }
 
+    /// Probes a reported node if this node is one of its witnesses, even without an interest of its
+    /// own. The apiserver would otherwise not learn of a failed node that no local node uses.
+    fn check_as_witness(&mut self, now: Instant, node: &NodeRef) {
+        if self.targets.contains_key(node) || !self.view().is_witness_for(node) {
+            return;
+        }
+
+        // An unreachable node stays in the sweep, which a peer must not be able to fill.
+        let later_targets = self.targets.range(NodeRef::first_in(&node.cluster)..);
+        let unwanted_count = later_targets
+            .take_while(|(other, _)| other.cluster == node.cluster)
+            .filter(|(_, target)| !target.is_wanted())
+            .count();
+        if unwanted_count < MAX_WITNESSED_NODES {
+            self.add_target(now, now, node.clone(), None);
+        }
+    }
+
     /// Queues a node that is not a target for a check.
     fn probe_once(&mut self, node: &NodeRef) {
         if self.directory.get(node).is_some() && !self.targets.contains_key(node) {
@@ -822,10 +848,12 @@ impl Prober {
             if !view.is_sampled(cluster) {
                 deliveries.extend(direct_deliveries(nodes));
             } else if let Some(contact) = self.contacts.get(cluster) {
-                deliveries.push(Delivery {
-                    receiver: contact.clone(),
+                let other_nodes = view.sample(cluster).filter(|node| *node != contact);
+                let receivers = std::iter::once(contact).chain(other_nodes);
+                deliveries.extend(receivers.take(RECEIVERS_PER_PEER).map(|receiver| Delivery {
+                    receiver: receiver.clone(),
                     hops: MAX_HOPS,
-                });
+                }));
             }
         }
 
@@ -841,18 +869,14 @@ impl Prober {
             return;
         };
 
-        let deliveries = if self.sampling().own_cluster {
-            let deliver = |neighbour: &NodeRef| Delivery {
-                receiver: neighbour.clone(),
-                hops: hops.min(MAX_HOPS) - 1,
-            };
-            relay::neighbours(&self.this_node, &self.directory)
-                .map(deliver)
-                .collect()
-        } else {
-            direct_deliveries(self.directory.nodes_of(&self.this_node.cluster)).collect()
-        };
-        self.notices.push(now, notice, deliveries);
+        // A small cluster uses the neighbours too. If each node passed a notice on to all others, a
+        // peer could multiply its packets by the size of the cluster.
+        let neighbours = relay::neighbours(&self.this_node, &self.directory);
+        let deliveries = neighbours.map(|neighbour| Delivery {
+            receiver: neighbour.clone(),
+            hops: hops.min(MAX_HOPS) - 1,
+        });
+        self.notices.push(now, notice, deliveries.collect());
     }
 
     /// Schedules probes of the node or cluster that is reported to have failed or recovered.

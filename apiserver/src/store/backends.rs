@@ -145,7 +145,7 @@ impl Backends {
 }
 
 /// The number of nodes that must fail to reach a node that only some local nodes probe. One or two
-/// may have a network problem of their own, and at least four check a node that has died.
+/// may have a network problem of their own, and five check a node that is reported dead.
 const MIN_WITNESSES: usize = 3;
 
 impl<'a> UnreachableNodes<'a> {
@@ -157,14 +157,19 @@ impl<'a> UnreachableNodes<'a> {
     ) -> Self {
         let mut failures_by_cluster: BTreeMap<&ClusterName, usize> = BTreeMap::new();
         let mut failures_by_node: BTreeMap<(&ClusterName, &ObjectName), usize> = BTreeMap::new();
+        let mut sampled_clusters = BTreeSet::new();
         for report in reports.values() {
             for cluster in &report.silent_clusters {
                 *failures_by_cluster.entry(cluster).or_default() += 1;
             }
 
             for (cluster, paths) in &report.paths {
-                let is_incomplete = report.sampling.applies_to(cluster, own_cluster)
-                    || report.omitted_paths.contains_key(cluster);
+                let is_sampled = report.sampling.applies_to(cluster, own_cluster);
+                if is_sampled {
+                    sampled_clusters.insert(cluster);
+                }
+
+                let is_incomplete = is_sampled || report.omitted_paths.contains_key(cluster);
                 let reaches_none = !report.is_summary && paths.values().all(|path| !path.reachable);
                 if is_incomplete && reaches_none {
                     *failures_by_cluster.entry(cluster).or_default() += 1;
@@ -186,13 +191,12 @@ impl<'a> UnreachableNodes<'a> {
             }
         }
 
-        let sampling = reports.values().next().map(|report| report.sampling);
         for ((cluster, node), count) in failures_by_node {
             let cluster_failures = failures_by_cluster
                 .get(cluster)
                 .copied()
                 .unwrap_or_default();
-            let is_sampled = sampling.is_some_and(|it| it.applies_to(cluster, own_cluster));
+            let is_sampled = sampled_clusters.contains(cluster);
 
             if is_majority(count + cluster_failures) || (is_sampled && count >= MIN_WITNESSES) {
                 nodes.0.entry(cluster).or_default().insert(Some(node));

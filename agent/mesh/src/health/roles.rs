@@ -31,6 +31,8 @@ const SLOTS: usize = 12;
 /// The number of local nodes that notify the others when a given node of another cluster fails or
 /// recovers.
 const REPORTERS: usize = 3;
+/// The number of local nodes that check a reported node for the apiserver, which needs three verdicts.
+const WITNESSES: usize = 5;
 /// The number of nodes that are probed to tell a failed cluster from a few failed nodes. If half of
 /// a cluster's nodes fail, the chance that all of these are among them is 0.4 %.
 pub(super) const SAMPLE_LEN: usize = 8;
@@ -104,6 +106,18 @@ impl<'a> View<'a> {
         (0..len).map(move |number| {
             let index = offset + number * nodes.len() / len;
             &nodes[index % nodes.len()].node
+        })
+    }
+
+    /// Whether this node is one of the few local nodes that check `node` when it is reported. They
+    /// are spread over the cluster, so that they rarely share a network fault.
+    pub(super) fn is_witness_for(self, node: &NodeRef) -> bool {
+        let cluster_size = 1 + self.directory.nodes_of(&self.this_node.cluster).len();
+        let position = self.directory.position(self.this_node);
+
+        let first_witness = offset_of(node);
+        (0..WITNESSES).any(|number| {
+            (first_witness + number * cluster_size / WITNESSES) % cluster_size == position
         })
     }
 
@@ -226,7 +240,11 @@ impl<'a> View<'a> {
 
     /// Returns a number that differs between nodes, so that they pick different nodes of a cluster.
     fn offset(self) -> usize {
-        let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.this_node);
-        usize::try_from(hash >> 40).unwrap_or_default()
+        offset_of(self.this_node)
     }
+}
+
+fn offset_of(node: &NodeRef) -> usize {
+    let hash = BuildHasherDefault::<DefaultHasher>::new().hash_one(node);
+    usize::try_from(hash >> 40).unwrap_or_default()
 }

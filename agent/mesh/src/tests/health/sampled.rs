@@ -54,7 +54,7 @@ fn all_users_of_a_node_notice_its_failure_and_its_return_and_nobody_notifies_eve
 
     let others = mesh.nodes.iter().zip(&mesh.notified);
     for (node, receivers) in others.filter(|(node, _)| !is_dead(node)) {
-        assert!(receivers.len() < 10, "{node} has notified {receivers:?}");
+        assert!(receivers.len() < 15, "{node} has notified {receivers:?}");
     }
 
     mesh.run(millis(5_000), &without(is_dead));
@@ -83,6 +83,42 @@ fn a_node_that_few_use_is_probed_by_few_when_it_fails() {
     mesh.run(millis(3_000), &without(is_dead));
     assert!(!mesh.probers[user].reachability().is_reachable(&dead));
     assert!(believers(&mesh, &dead, is_dead).len() > 50);
+}
+
+#[test]
+fn each_peer_has_witnesses_of_a_failure_although_some_of_its_agents_are_down() {
+    let dead = node_ref("c1", "n17");
+    let is_dead = |node: &NodeRef| *node == dead;
+
+    for seed in 0..5 {
+        let mut mesh = with_interest(start_mesh(&[25; 8], seed), &Interest::default());
+        let has_no_agent = |node: &NodeRef| node.node.as_str() == format!("n{seed}");
+        mesh.without_agent = mesh.nodes.iter().cloned().filter(has_no_agent).collect();
+
+        mesh.run(millis(3_500), &without(is_dead));
+        let mut witnesses: BTreeMap<_, usize> = BTreeMap::new();
+        for (node, prober) in mesh.nodes.iter().zip(&mesh.probers) {
+            let is_witness = prober.reachability().unreachable.contains(&dead);
+            *witnesses.entry(&node.cluster).or_default() += usize::from(is_witness);
+        }
+        assert!(witnesses.values().all(|count| *count >= 3), "{witnesses:?}");
+    }
+}
+
+#[test]
+fn a_peer_cannot_fill_the_sweep_with_notices_about_its_dead_nodes() {
+    let mut node = BusyNode::new(5_000);
+    let sender = BusyNode::node(0);
+    let is_alive = |other: &NodeRef| other.cluster != sender.cluster || *other == sender;
+    node.prober.set_interest(node.now, used(&[&sender]));
+    node.run(millis(1_000), is_alive);
+
+    for number in (5..5_000).step_by(5) {
+        let notice = Notice::Node(BusyNode::node(number));
+        node.prober.on_notice(node.now, &sender, &notice, 1);
+        node.run(TICK, is_alive);
+    }
+    assert!(node.called_dead.len() < 60, "{}", node.called_dead.len());
 }
 
 #[test]

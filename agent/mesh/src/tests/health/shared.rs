@@ -29,6 +29,8 @@ pub(super) struct Mesh {
     pub(super) sent: Vec<usize>,
     /// The nodes to which each node has sent notices.
     pub(super) notified: Vec<BTreeSet<usize>>,
+    /// The nodes that reply to probes, but ignore notices.
+    pub(super) without_agent: BTreeSet<NodeRef>,
     random: Random,
     loss_percent: u64,
 }
@@ -65,6 +67,7 @@ impl Mesh {
             in_transit: Vec::new(),
             notified: vec![BTreeSet::new(); sent.len()],
             sent,
+            without_agent: BTreeSet::new(),
             random,
             loss_percent: 0,
         };
@@ -85,6 +88,7 @@ impl Mesh {
                     Packet::Reply(sequence) => {
                         self.probers[to].on_reply(self.now, &nodes[from], sequence);
                     }
+                    Packet::Notice { .. } if self.without_agent.contains(&nodes[to]) => {}
                     Packet::Notice { notice, hops } => {
                         self.probers[to].on_notice(self.now, &nodes[from], &notice, hops);
                     }
