@@ -254,6 +254,8 @@ pub struct Prober {
     /// The sampled clusters about which a notice has arrived, and that no probe has confirmed yet.
     /// Each has the time of the notice.
     suspected_clusters: BTreeMap<ClusterName, Instant>,
+    /// The clusters that reply again, but still count as down until their candidates are checked.
+    returning_clusters: BTreeSet<ClusterName>,
     /// When the next node of a down cluster is tried, and how many have been tried so far.
     next_scout: Option<Instant>,
     scout_count: usize,
@@ -277,6 +279,7 @@ impl Prober {
             sweep: None,
             last_changes: BTreeMap::new(),
             suspected_clusters: BTreeMap::new(),
+            returning_clusters: BTreeSet::new(),
             next_scout: None,
             scout_count: 0,
             notices: NoticeQueue::default(),
@@ -645,7 +648,34 @@ impl Prober {
 
         self.admission
             .retain_reported(|node| !down_clusters.contains(&node.cluster));
+        self.check_returning_clusters(&down_clusters);
+
+        down_clusters.extend(self.returning_clusters.iter().cloned());
         self.targets.set_down_clusters(down_clusters);
+    }
+
+    /// Probes the candidates of each cluster that was down and is not among `down_clusters`. Its first
+    /// node to reply says nothing about the others, which may take minutes longer to boot.
+    fn check_returning_clusters(&mut self, down_clusters: &BTreeSet<ClusterName>) {
+        let was_down = &self.targets.reachability().down_clusters;
+        let replying_clusters = was_down - down_clusters;
+
+        for cluster in &(&replying_clusters - &self.returning_clusters) {
+            for node in &self.candidates_in(cluster) {
+                self.probe_once(node);
+            }
+        }
+
+        self.returning_clusters = replying_clusters
+            .into_iter()
+            .filter(|cluster| self.has_unchecked_candidates(cluster))
+            .collect();
+    }
+
+    fn has_unchecked_candidates(&self, cluster: &ClusterName) -> bool {
+        self.candidates_in(cluster).iter().any(|node| {
+            self.admission.is_reported(node) || self.targets.get(node).is_some_and(Target::is_new)
+        })
     }
 
     /// Makes targets of the `urgent` nodes, and of as many waiting nodes as may be new at once.
@@ -743,7 +773,9 @@ impl Prober {
 
         // In a cluster that is down, a forgotten node still counts as unreachable.
         let is_redundant = |node: &NodeRef, target: &Target| {
-            !target.is_wanted() && !target.is_reachable() && self.is_down(&node.cluster)
+            let stays_down =
+                self.is_down(&node.cluster) && !self.returning_clusters.contains(&node.cluster);
+            !target.is_wanted() && !target.is_reachable() && stays_down
         };
         let forgotten: Vec<NodeRef> = self
             .targets

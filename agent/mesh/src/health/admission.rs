@@ -43,6 +43,10 @@ impl Admission {
         self.reported.insert(node);
     }
 
+    pub(super) fn is_reported(&self, node: &NodeRef) -> bool {
+        self.reported.contains(node)
+    }
+
     pub(super) fn retain_reported(&mut self, is_kept: impl Fn(&NodeRef) -> bool) {
         self.reported.retain(is_kept);
     }

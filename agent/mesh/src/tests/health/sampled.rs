@@ -92,8 +92,8 @@ fn each_peer_has_witnesses_of_a_failure_although_some_of_its_agents_are_down() {
 
     for seed in 0..5 {
         let mut mesh = with_interest(start_mesh(&[25; 8], seed), &Interest::default());
-        let has_no_agent = |node: &NodeRef| node.node.as_str() == format!("n{seed}");
-        mesh.without_agent = mesh.nodes.iter().cloned().filter(has_no_agent).collect();
+        let has_no_agent = |node: &&NodeRef| node.node.as_str() == format!("n{seed}");
+        mesh.without_agent = mesh.nodes.iter().filter(has_no_agent).cloned().collect();
 
         mesh.run(millis(3_500), &without(is_dead));
         let mut witnesses: BTreeMap<_, usize> = BTreeMap::new();
@@ -300,6 +300,31 @@ fn a_survivor_in_a_cluster_that_counts_as_down_is_found_and_keeps_the_cluster_up
         node.run(millis(1_000), is_alive);
         assert!(node.prober.reachability().is_reachable(&survivor));
     }
+}
+
+#[test]
+fn the_first_node_that_returns_does_not_bring_back_the_dead_candidates_of_its_cluster() {
+    let mut node = BusyNode::new(300);
+    let is_elsewhere = |other: &NodeRef| other.cluster != cluster("c0");
+    node.run(millis(10_000), is_elsewhere);
+
+    let probed = node.prober.paths();
+    let survivor = probed.keys().find(|other| !is_elsewhere(other)).unwrap();
+    let mut candidates: BTreeSet<_> = (0..300).step_by(5).map(BusyNode::node).collect();
+    candidates.remove(survivor);
+    let interest = Interest {
+        used: BTreeSet::new(),
+        candidates: candidates.clone(),
+    };
+    node.prober.set_interest(node.now, interest);
+
+    for _ in 0..2_000 {
+        node.run(TICK, |other| is_elsewhere(other) || other == survivor);
+
+        let reachability = node.prober.reachability();
+        assert!(!candidates.iter().any(|it| reachability.is_reachable(it)));
+    }
+    assert!(node.prober.reachability().is_reachable(survivor));
 }
 
 #[test]
