@@ -179,7 +179,7 @@ impl Reporter {
         // this node plus the nodes of its cluster to which it sends health probes.
         let cluster_size = 1 + report.paths.get(&self.cluster).map_or(0, BTreeMap::len);
         if self.outlet.is_served && report.needs_summary() {
-            report = report.summary();
+            report = report.summary(&self.cluster);
         } else {
             report.limit_paths();
             report.limit_services();
@@ -482,15 +482,19 @@ mod tests {
             }
             report
         };
+        let own_cluster = ClusterName::new("c0").unwrap();
         let mut large = in_mesh(255);
         assert!(large.needs_summary() && !in_mesh(16).needs_summary());
 
         large.datapath.applied_revision += 1;
         path(&mut large).round_trip_micros += 1;
-        assert_eq!(large.summary(), in_mesh(17).summary());
+        assert_eq!(
+            large.summary(&own_cluster),
+            in_mesh(17).summary(&own_cluster)
+        );
 
         path(&mut large).reachable = false;
-        assert_eq!(large.summary().paths.len(), 1);
+        assert_eq!(large.summary(&own_cluster).paths.len(), 1);
 
         for path in large
             .paths
@@ -500,7 +504,14 @@ mod tests {
         {
             path.reachable = false;
         }
-        assert!(large.summary().encode().len() < 4_096);
+        assert!(large.summary(&own_cluster).encode().len() < 4_096);
+
+        for path in large.paths.values_mut().flat_map(BTreeMap::values_mut) {
+            path.reachable = false;
+        }
+        let summary = large.summary(&own_cluster);
+        assert_eq!(summary.silent_clusters.len(), 254);
+        assert_eq!(summary.paths[&own_cluster].len(), 10);
     }
 
     #[test]

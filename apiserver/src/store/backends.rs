@@ -171,7 +171,7 @@ impl<'a> UnreachableNodes<'a> {
 
                 let is_incomplete = is_sampled || report.omitted_paths.contains_key(cluster);
                 let reaches_none = !report.is_summary && paths.values().all(|path| !path.reachable);
-                if is_incomplete && reaches_none {
+                if is_incomplete && reaches_none && cluster != own_cluster {
                     *failures_by_cluster.entry(cluster).or_default() += 1;
                     continue;
                 }
@@ -279,7 +279,8 @@ mod tests {
                 report
             };
 
-            for form in [NodeReport::clone, NodeReport::summary] {
+            let summarize = |report: &NodeReport| report.summary(&own_cluster());
+            for form in [NodeReport::clone, summarize] {
                 let reports = (0..20).map(|number| (node(number), form(&report(number))));
                 let reports = reports.collect();
 

@@ -619,9 +619,9 @@ impl NodeReport {
 
     /// Returns the part of the report that apiservers follow continuously: credentials, network
     /// settings, drains, problems and unreachable nodes. It has no measurements, and nothing about
-    /// clusters that are healthy.
+    /// clusters that are healthy. The node belongs to `own_cluster`.
     #[must_use]
-    pub fn summary(&self) -> Self {
+    pub fn summary(&self, own_cluster: &ClusterName) -> Self {
         const MAX_PATHS: usize = 32;
 
         let mut summary = Self {
@@ -635,23 +635,27 @@ impl NodeReport {
             ..Self::default()
         };
 
-        // A node that has not replied yet says nothing about its cluster.
-        let mut room = MAX_PATHS;
+        let mut unreachable_nodes = Vec::new();
         for (cluster, paths) in &self.paths {
             let unreachable = paths.iter().filter(|(_, path)| !path.reachable);
             if unreachable.clone().next().is_none() {
                 continue;
             }
-            if !paths.values().any(PathReport::is_replying) {
-                summary.silent_clusters.insert(cluster.clone());
-                continue;
-            }
 
-            for (node, _) in unreachable.take(room) {
-                let listed_paths = summary.paths.entry(cluster.clone()).or_default();
-                listed_paths.insert(node.clone(), PathReport::default());
-                room -= 1;
+            // The node's own cluster is never silent, because this node is a part of it.
+            if cluster != own_cluster && !paths.values().any(PathReport::is_replying) {
+                summary.silent_clusters.insert(cluster.clone());
+            } else {
+                let nodes = unreachable.map(|(node, _)| node).enumerate();
+                unreachable_nodes.extend(nodes.map(|(rank, node)| (rank, cluster, node)));
             }
+        }
+
+        // The clusters take turns, so that the dead nodes of one cannot hide those of another.
+        unreachable_nodes.sort_by_key(|(rank, ..)| *rank);
+        for (_, cluster, node) in unreachable_nodes.into_iter().take(MAX_PATHS) {
+            let listed_paths = summary.paths.entry(cluster.clone()).or_default();
+            listed_paths.insert(node.clone(), PathReport::default());
         }
         summary
     }
