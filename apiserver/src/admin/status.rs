@@ -160,6 +160,7 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
         edge: edge::status(&report.edge),
         is_border: node.is_border(),
         samples_peers: report.sampling.peers,
+        lacks_details: report.is_summary,
         applied_revision: report.datapath.applied_revision,
         ..NodeStatus::default()
     };

@@ -34,7 +34,7 @@ pub(super) fn paths(report: &NodeReport) -> Vec<EncryptedPaths> {
     paths.collect()
 }
 
-/// Returns whether the local nodes encrypt their traffic to `cluster` ("on", "off" or "partly"),
+/// Returns whether the local nodes encrypt their traffic to `cluster` ("on", "off", "partly" or "unknown"),
 /// and the kinds of WireGuard devices that the encrypting nodes use.
 pub(super) fn of_link(
     reports: &BTreeMap<ObjectName, NodeReport>,
@@ -49,7 +49,7 @@ pub(super) fn of_link(
     };
     let (encrypting_nodes, plaintext_nodes): (Vec<_>, Vec<_>) = reports
         .values()
-        .filter(|report| report.paths.contains_key(cluster))
+        .filter(|report| !report.is_summary && report.paths.contains_key(cluster))
         .partition(is_on);
 
     let kinds: BTreeSet<_> = encrypting_nodes
@@ -57,6 +57,7 @@ pub(super) fn of_link(
         .filter_map(|report| report.encryption.device)
         .collect();
     let state = match (encrypting_nodes.len(), plaintext_nodes.len()) {
+        (0, 0) => "unknown",
         (0, _) => "off",
         (_, 0) => "on",
         _ => "partly",
@@ -170,6 +171,28 @@ fn missing_tunnel_problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem
                 snapshot.cluster
             );
             problems.push(Problem::new(&checks::ENCRYPTION, text));
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_report_with_details_can_show_a_link_as_unencrypted() {
+        let peer = ClusterName::new("b").unwrap();
+
+        for (is_summary, expected) in [(true, "unknown"), (false, "off")] {
+            let report = NodeReport {
+                is_summary,
+                paths: BTreeMap::from([(peer.clone(), BTreeMap::new())]),
+                ..NodeReport::default()
+            };
+            let reports = BTreeMap::from([(ObjectName::new("a1").unwrap(), report)]);
+
+            let (state, _) = of_link(&reports, &peer);
+            assert_eq!(state, expected);
         }
     }
 }

@@ -281,6 +281,9 @@ pub(super) fn encryption(status: &GetStatusResponse) -> Vec<Outcome> {
                 .iter()
                 .find(|paths| paths.cluster == *cluster && paths.mode == "on");
             let error = match encrypted_paths {
+                None if node.lacks_details => Some(
+                    "the state is unknown, because the node's agent does not respond".to_owned(),
+                ),
                 None => Some("the node sends unencrypted packets".to_owned()),
                 Some(_) if node.wireguard.is_empty() => {
                     Some("the node has no WireGuard device".to_owned())
