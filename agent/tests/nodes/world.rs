@@ -175,6 +175,12 @@ impl World {
 
     /// Publishes a pod without an address, as the apiserver does first. The lab's pod `a1p1` is `shop/a1p1`.
     pub(crate) fn publish_pod(&self, pod: &str) {
+        self.publish_pod_with(pod, RateLimits::default());
+    }
+
+    /// Publishes a pod together with its rate limits. They must be part of the first record,
+    /// because the agent answers CNI ADD as soon as it knows the pod.
+    fn publish_pod_with(&self, pod: &str, rate_limits: RateLimits) {
         let number = NumericIdentity(
             65_536 + 256 + u32::from(pod.as_bytes()[1]) * 256 + u32::from(pod.as_bytes()[3]),
         );
@@ -187,7 +193,7 @@ impl World {
             identity: number.0,
             uid: String::new(),
             host_ports: Vec::new(),
-            rate_limits: RateLimits::default(),
+            rate_limits,
             named_ports: Vec::new(),
             labels: BTreeMap::new(),
         };
@@ -301,8 +307,7 @@ impl World {
     }
 
     fn connect_pod(&self, agent: &Agent, pod: &str, limits: RateLimits) -> IpAddr {
-        self.publish_pod(pod);
-        self.change_pod(pod, |record| record.rate_limits = limits);
+        self.publish_pod_with(pod, limits);
         let result = agent.cni(self, "ADD", pod).unwrap();
         let (address, _) = result["ips"][0]["address"]
             .as_str()
