@@ -954,14 +954,28 @@ fn spoofed_stalls_eject_no_backend_that_responds_to_others() {
 }
 
 #[test]
-fn the_trial_of_a_hanging_backend_grows_later() {
-    let mut node = Node::new(PassiveHealth::default());
-    node.step(
-        CLIENT,
-        &[(2, Responded, 1), (1, Accepted, 9), (1, Stalled, 9)],
-    );
-    for (allowed, seconds) in [(0, 10), (1, 3), (2, 1)] {
-        assert_eq!(node.allowance(CLIENT, 1), Some(allowed));
-        assert_eq!(node.wait_for_change(), seconds);
+fn a_trial_grows_later_if_its_failures_take_time_to_show() {
+    let served = Traffic::default().served(CLIENT, tcp(2), 1);
+    let refused = Traffic::default().with(CLIENT, tcp(1), &[(Refused, 9)]);
+    let server_errors = Traffic::default().server_errors(CLIENT, tcp(1), 9);
+    let unanswered = Traffic::default().with(CLIENT, tcp(1), &[(Unanswered, 9)]);
+    let stalled = Traffic::default().stalled(CLIENT, tcp(1), 9);
+
+    for (cause, failures, seconds_at_lowest_rate) in [
+        ("refused", refused, 1),
+        ("server errors", server_errors, 1),
+        ("unanswered", unanswered, 3),
+        ("stalled", stalled, 3),
+    ] {
+        let mut node = Node::new(PassiveHealth::default());
+        node.pass(1, &served);
+        node.pass(1, &failures);
+        node.pass(2, &Traffic::default());
+        assert_eq!(node.allowance(CLIENT, 1), Some(0), "{cause}");
+
+        node.wait_for_change();
+        assert_eq!(node.allowance(CLIENT, 1), Some(1), "{cause}");
+        assert_eq!(node.wait_for_change(), seconds_at_lowest_rate, "{cause}");
+        assert_eq!(node.allowance(CLIENT, 1), Some(2), "{cause}");
     }
 }

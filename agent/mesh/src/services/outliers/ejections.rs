@@ -33,9 +33,10 @@ const FAILURE_WINDOW: Duration = Duration::from_mins(1);
 const MAX_EJECTION: Duration = Duration::from_mins(5);
 /// How long a backend gets a limited number of connections after its ejection ends.
 const TRIAL: Duration = Duration::from_secs(6);
-/// How much longer a backend that was ejected for hanging stays at the lowest connection rate when
-/// it returns. A stalled connection takes time to detect, because its client has to give up first.
-const STALL_DELAY: Duration = Duration::from_secs(2);
+/// How much longer a backend that was ejected for silence stays at the lowest connection rate when
+/// it returns. Silence takes time to detect: an unanswered packet may still get a late answer, and
+/// the client of a stalled connection has to give up first.
+const SILENCE_DELAY: Duration = Duration::from_secs(2);
 /// The time since its last failure after which an ejected backend may return early, so that a
 /// currently failing backend can be ejected within the `max-ejected` limit. An ejected backend gets
 /// no traffic, so it may have recovered unnoticed.
@@ -521,10 +522,11 @@ impl Suspect {
         let Some(on_trial) = now.checked_duration_since(self.returns_at?) else {
             return Some(0);
         };
-        let growing_for = if self.cause == EjectionCause::Stalled {
-            on_trial.saturating_sub(STALL_DELAY)
-        } else {
-            on_trial
+        let growing_for = match self.cause {
+            EjectionCause::Unanswered | EjectionCause::Stalled => {
+                on_trial.saturating_sub(SILENCE_DELAY)
+            }
+            EjectionCause::Refused | EjectionCause::ServerErrors => on_trial,
         };
         (on_trial < TRIAL).then(|| 1 << growing_for.as_secs())
     }
