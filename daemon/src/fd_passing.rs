@@ -1,9 +1,13 @@
 //! Passes file descriptors to another process over a Unix socket (`SCM_RIGHTS`, see unix(7)).
+//!
+//! Interrupted system calls are repeated. Linux interrupts a call on a socket with a timeout even
+//! without a signal handler, if the process is stopped and continued (see signal(7)).
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
+use rustix::io::retry_on_intr;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
@@ -34,12 +38,8 @@ pub fn send(socket: impl AsFd, payload: &[u8], fds: &[BorrowedFd<'_>]) -> io::Re
         return Err(io::ErrorKind::InvalidInput.into());
     }
 
-    sendmsg(
-        socket,
-        &[IoSlice::new(payload)],
-        &mut control,
-        SendFlags::NOSIGNAL,
-    )?;
+    let slices = [IoSlice::new(payload)];
+    retry_on_intr(|| sendmsg(&socket, &slices, &mut control, SendFlags::NOSIGNAL))?;
     Ok(())
 }
 
@@ -51,12 +51,9 @@ pub fn send(socket: impl AsFd, payload: &[u8], fds: &[BorrowedFd<'_>]) -> io::Re
 pub fn receive(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Message<'_>> {
     let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
     let mut control = RecvAncillaryBuffer::new(&mut space);
-    let received = recvmsg(
-        socket,
-        &mut [IoSliceMut::new(buffer)],
-        &mut control,
-        RecvFlags::CMSG_CLOEXEC,
-    )?;
+    let mut slices = [IoSliceMut::new(buffer)];
+    let received =
+        retry_on_intr(|| recvmsg(&socket, &mut slices, &mut control, RecvFlags::CMSG_CLOEXEC))?;
 
     let mut fds = Vec::new();
     for message in control.drain() {
@@ -77,6 +74,9 @@ mod tests {
     use std::io::{self, Write as _};
     use std::os::fd::AsFd as _;
     use std::os::unix::net::UnixStream;
+    use std::process::Command;
+    use std::thread;
+    use std::time::Duration;
 
     use super::{receive, send};
 
@@ -95,5 +95,30 @@ mod tests {
         assert_eq!(message.fds.len(), 1);
         let passed_pipe = File::from(message.fds.remove(0));
         assert_eq!(io::read_to_string(passed_pipe).unwrap(), "content");
+    }
+
+    #[test]
+    fn a_receiver_keeps_waiting_after_its_process_was_stopped() {
+        const STOP_AND_CONTINUE: &str = "kill -STOP $PPID
+            until grep -q '^State:.T' /proc/$PPID/status; do :; done
+            kill -CONT $PPID";
+
+        let (sender, receiver) = UnixStream::pair().unwrap();
+        receiver
+            .set_read_timeout(Some(Duration::from_mins(1)))
+            .unwrap();
+        let receiving = thread::spawn(move || {
+            let mut buffer = [0; 16];
+            receive(&receiver, &mut buffer).map(|message| message.payload.to_vec())
+        });
+
+        // The first stops may come before the thread has begun to wait.
+        for _ in 0..10 {
+            let status = Command::new("sh").args(["-c", STOP_AND_CONTINUE]).status();
+            assert!(status.unwrap().success());
+        }
+
+        send(&sender, b"payload", &[]).unwrap();
+        assert_eq!(receiving.join().unwrap().unwrap(), b"payload");
     }
 }
