@@ -90,6 +90,7 @@ impl WireGuardNeeds {
 struct Inputs {
     targets: watch::Receiver<Targets>,
     needed_nodes: watch::Receiver<BTreeSet<NodeRef>>,
+    awaits_larger_maps: watch::Receiver<bool>,
     service_interest: watch::Receiver<Interest>,
     wireguard: watch::Receiver<WireGuardNeeds>,
     inquiries: InquiryChannel,
@@ -106,6 +107,7 @@ pub(crate) fn start(node: &mut NodeContext<'_>, args: &HealthArgs) -> anyhow::Re
     let inputs = Inputs {
         targets: node.plan.probe_targets.subscribe(),
         needed_nodes: node.plan.needed_nodes.subscribe(),
+        awaits_larger_maps: node.plan.awaits_larger_maps.subscribe(),
         service_interest,
         wireguard: wireguard_needs,
         inquiries: prober_inquiries,
@@ -395,6 +397,9 @@ impl HealthProber {
     fn send_due(&mut self, now: Instant) {
         if let Some(excused) = self.inputs.wireguard.borrow().excused(now) {
             self.prober.excuse_silence(now, excused);
+        }
+        if *self.inputs.awaits_larger_maps.borrow() {
+            self.prober.excuse_silence(now, Excused::NewTargets);
         }
 
         for probe in self.prober.due(now) {

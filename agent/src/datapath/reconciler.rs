@@ -686,6 +686,9 @@ impl Reconciler {
             PassScope::Everything => self.write_all_routes().await,
         }
 
+        let awaits_larger_maps = self.datapath.is_growing() && self.datapath.has_failed_writes();
+        send_if_changed(&self.plan.awaits_larger_maps, awaits_larger_maps);
+
         // Probes need the routes, and writing thousands of them takes longer than a probe's timeout.
         self.update_probe_targets(scope, &nodes);
         scope

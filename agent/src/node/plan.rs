@@ -25,6 +25,8 @@ pub(crate) struct NodePlan {
     pub(crate) probe_targets: watch::Sender<Targets>,
     /// The nodes to probe in a large mesh even without traffic, because decisions depend on them.
     pub(crate) needed_nodes: watch::Sender<BTreeSet<NodeRef>>,
+    /// Whether writes to the BPF maps wait for larger maps. Probes to new nodes are dropped until then.
+    pub(crate) awaits_larger_maps: watch::Sender<bool>,
     pub(crate) health_checks: watch::Sender<HealthChecks>,
     pub(crate) announced_addresses: watch::Sender<WantedAddresses>,
     /// The backends that have recently become healthy and still get reduced traffic (slow start).
