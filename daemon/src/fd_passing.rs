@@ -26,8 +26,8 @@ pub struct Message<'a> {
     pub fds: Vec<OwnedFd>,
 }
 
-/// Sends a payload and file descriptors in a single system call. The payload must not be empty,
-/// and must fit into the socket's send buffer.
+/// Sends a payload and file descriptors as one message, and retries if a signal interrupts the call.
+/// The payload must not be empty, and must fit into the socket's send buffer.
 ///
 /// # Errors
 /// If the receiver has closed the connection, or there are more than [`MAX_FDS`] descriptors.
@@ -43,8 +43,8 @@ pub fn send(socket: impl AsFd, payload: &[u8], fds: &[BorrowedFd<'_>]) -> io::Re
     Ok(())
 }
 
-/// Receives a message in a single system call. Bytes that do not fit into `buffer` remain in the
-/// stream.
+/// Receives one message, and retries if a signal interrupts the call. Bytes that do not fit into
+/// `buffer` remain in the stream.
 ///
 /// # Errors
 /// If the connection fails, or the read times out or would block.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use std::{fs, io};
 
 use rtnetlink::packet_core::{DefaultNla, Emitable, NetlinkBuffer, NlasIterator};
+use rustix::io::retry_on_intr;
 use rustix::net::netlink::{NETFILTER, SocketAddrNetlink};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketType, recv, sendto, socket};
@@ -156,7 +157,7 @@ fn dump(
 
     let mut buffer = vec![0; BUFFER_LEN];
     loop {
-        let (_, len) = recv(&socket, &mut buffer[..], RecvFlags::empty())?;
+        let (_, len) = retry_on_intr(|| recv(&socket, &mut buffer[..], RecvFlags::empty()))?;
         let mut rest = buffer.get(..len).unwrap_or_default();
         while let Ok(message) = NetlinkBuffer::new_checked(rest) {
             match (

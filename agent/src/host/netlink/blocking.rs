@@ -8,6 +8,7 @@ use rtnetlink::packet_core::{
     NLM_F_REQUEST, NetlinkDeserializable, NetlinkHeader, NetlinkMessage, NetlinkPayload,
     NetlinkSerializable,
 };
+use rustix::io::retry_on_intr;
 use rustix::net::netlink::SocketAddrNetlink;
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{
@@ -61,7 +62,7 @@ impl BlockingSocket {
         )?;
 
         loop {
-            let (_, len) = recv(&self.0, &mut buffer[..], RecvFlags::empty())?;
+            let (_, len) = retry_on_intr(|| recv(&self.0, &mut buffer[..], RecvFlags::empty()))?;
             let mut rest = buffer.get(..len).unwrap_or_default();
 
             // A datagram holds several netlink messages, each aligned to four bytes.
