@@ -395,11 +395,12 @@ impl HealthProber {
     }
 
     fn send_due(&mut self, now: Instant) {
-        if let Some(excused) = self.inputs.wireguard.borrow().excused(now) {
+        // A delay of WireGuard excuses at least the new targets, so one call covers both reasons.
+        let for_wireguard = self.inputs.wireguard.borrow().excused(now);
+        let awaits_larger_maps = *self.inputs.awaits_larger_maps.borrow();
+        let for_maps = awaits_larger_maps.then_some(Excused::NewTargets);
+        if let Some(excused) = for_wireguard.or(for_maps) {
             self.prober.excuse_silence(now, excused);
-        }
-        if *self.inputs.awaits_larger_maps.borrow() {
-            self.prober.excuse_silence(now, Excused::NewTargets);
         }
 
         for probe in self.prober.due(now) {
