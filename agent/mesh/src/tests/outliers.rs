@@ -954,6 +954,20 @@ fn spoofed_stalls_eject_no_backend_that_responds_to_others() {
 }
 
 #[test]
+fn a_hanging_backend_is_ejected_for_ten_seconds_and_then_returns_in_steps() {
+    let mut node = Node::new(PassiveHealth::default());
+    node.step(
+        CLIENT,
+        &[(2, Responded, 1), (1, Accepted, 9), (1, Stalled, 9)],
+    );
+
+    for (allowed, seconds) in [(0, 10), (1, 3), (2, 1)] {
+        assert_eq!(node.allowance(CLIENT, 1), Some(allowed));
+        assert_eq!(node.wait_for_change(), seconds);
+    }
+}
+
+#[test]
 fn a_trial_grows_later_if_its_failures_take_time_to_show() {
     let served = Traffic::default().served(CLIENT, tcp(2), 1);
     let refused = Traffic::default().with(CLIENT, tcp(1), &[(Refused, 9)]);

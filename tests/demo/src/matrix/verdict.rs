@@ -10,8 +10,8 @@ use super::probe::{Failure, Sample};
 const REQUESTS_UNTIL_EJECTION: u32 = 40;
 /// The time from a request to the ejection that it causes: the client's timeout, and the agent's next look at the counts.
 const EJECTION_DELAY: Duration = Duration::from_secs(3);
-/// The requests that may fail each time an ejected backend is tried again. It gets 2 connections a second for 3 s, by when the
-/// first of them has timed out and the agent has noticed.
+/// How many requests may fail each time an ejected backend is tried again. The backend gets at most two connections per
+/// second, and the agent ejects it again within [`EJECTION_DELAY`].
 const FAILURES_PER_TRIAL: usize = 6;
 /// Ejections last 10 s, 20 s, and so on. So on average, a backend is tried again less often than this.
 const TRIAL_PERIOD: Duration = Duration::from_secs(30);

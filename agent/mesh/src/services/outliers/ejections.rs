@@ -33,9 +33,9 @@ const FAILURE_WINDOW: Duration = Duration::from_mins(1);
 const MAX_EJECTION: Duration = Duration::from_mins(5);
 /// How long a backend gets a limited number of connections after its ejection ends.
 const TRIAL: Duration = Duration::from_secs(6);
-/// How much longer a backend that was ejected for silence stays at the lowest connection rate when
-/// it returns. Silence takes time to detect: an unanswered packet may still get a late answer, and
-/// the client of a stalled connection has to give up first.
+/// The additional time that a returning backend stays at the lowest connection rate, if it was
+/// ejected because it did not respond. Such failures are detected only after a timeout, so the rate
+/// would otherwise grow before the first failure is known.
 const SILENCE_DELAY: Duration = Duration::from_secs(2);
 /// The time since its last failure after which an ejected backend may return early, so that a
 /// currently failing backend can be ejected within the `max-ejected` limit. An ejected backend gets
