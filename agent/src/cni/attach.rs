@@ -256,7 +256,7 @@ async fn set_up_container(
     }
     netlink.set_up(pod.index, None).await?;
 
-    let routes = netlink.routes().await?;
+    let routes = netlink.routes(Some).await?;
     for (address, gateway) in &allocation.addresses {
         // Add a static neighbour entry, because nothing replies to ARP for the gateway on this
         // link.

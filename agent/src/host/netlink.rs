@@ -7,6 +7,7 @@ mod notifications;
 mod proxy_neighbours;
 mod qdiscs;
 mod rate_limit;
+mod route_dump;
 mod wireguard;
 
 use std::collections::BTreeMap;
@@ -34,6 +35,7 @@ use tokio_util::task::AbortOnDropHandle;
 pub(crate) use self::fair_queue::FairQueueError;
 pub(crate) use self::notifications::{NetworkChange, Notifications};
 pub(crate) use self::qdiscs::Qdisc;
+use self::route_dump::RouteDumps;
 pub(crate) use self::wireguard::KernelWireGuard;
 
 /// The routing protocol number that identifies the agent's routes and proxy neighbour entries.
@@ -119,6 +121,7 @@ pub(crate) struct MarkMatch {
 /// A netlink connection. Dropping it stops the background task that serves the socket.
 pub(crate) struct Netlink {
     handle: Handle,
+    routes: RouteDumps,
     _connection: AbortOnDropHandle<()>,
 }
 
@@ -127,7 +130,11 @@ impl Netlink {
     pub(crate) fn connect() -> Result<Self, NetlinkError> {
         let (connection, handle, _) = new_connection()
             .map_err(|source| NetlinkError::new("open a netlink socket", source))?;
+        let routes = RouteDumps::open()
+            .map_err(|source| NetlinkError::new("open a netlink socket", source))?;
+
         Ok(Self {
+            routes,
             handle,
             _connection: AbortOnDropHandle::new(tokio::spawn(connection)),
         })
@@ -431,27 +438,6 @@ impl Netlink {
             }
         }
         Ok(counts)
-    }
-
-    /// Returns all routes of both address families.
-    pub(crate) async fn routes(&self) -> Result<Vec<RouteMessage>, NetlinkError> {
-        let mut routes: Vec<RouteMessage> = Vec::new();
-        let requests = [
-            RouteMessageBuilder::<Ipv4Addr>::new().build(),
-            RouteMessageBuilder::<Ipv6Addr>::new().build(),
-        ];
-        for request in requests {
-            let family_routes: Vec<_> = self
-                .handle
-                .route()
-                .get(request)
-                .execute()
-                .try_collect()
-                .await
-                .map_err(failed("list routes"))?;
-            routes.extend(family_routes);
-        }
-        Ok(routes)
     }
 
     /// Adds a route. It is an error if another route has the same destination.

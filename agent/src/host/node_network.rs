@@ -217,7 +217,8 @@ async fn warn_about_other_interfaces(
     uplinks: &Uplinks,
     pods: PodNetwork,
 ) -> Result<(), NetlinkError> {
-    let mut other_interfaces = egress_interfaces(&netlink.links().await?, &netlink.routes().await?);
+    let mut other_interfaces =
+        egress_interfaces(&netlink.links().await?, &netlink.foreign_routes().await?);
     let is_uplink = |interface: &String| uplinks.iter().any(|uplink| uplink.name == *interface);
     let is_own = |interface: &str| [OVERLAY_INTERFACE, WIREGUARD_INTERFACE].contains(&interface);
     other_interfaces.retain(|interface, _| !is_uplink(interface) && !is_own(interface));

@@ -185,13 +185,17 @@ fn has_redirecting_chain() -> io::Result<bool> {
 
     let mut chains = 0;
     let mut may_redirect = false;
-    BlockingSocket::open(NETFILTER)?.request(request, NLM_F_DUMP, |reply: NetfilterMessage| {
-        if let NetfilterMessageInner::NfTables(NfTablesMessage::NewChain(chain)) = reply.inner {
-            chains += 1;
-            may_redirect = chains > MAX_CHAINS || can_redirect(&chain);
-        }
-        !may_redirect
-    })?;
+    BlockingSocket::open(Some(NETFILTER))?.request(
+        request,
+        NLM_F_DUMP,
+        |reply: NetfilterMessage| {
+            if let NetfilterMessageInner::NfTables(NfTablesMessage::NewChain(chain)) = reply.inner {
+                chains += 1;
+                may_redirect = chains > MAX_CHAINS || can_redirect(&chain);
+            }
+            !may_redirect
+        },
+    )?;
     Ok(may_redirect)
 }
 

@@ -105,12 +105,8 @@ impl RouteChange {
 /// # Errors
 /// [`NetlinkError`] if the kernel refuses the request.
 pub(crate) async fn read(netlink: &Netlink, table: u32) -> Result<RouteTable, NetlinkError> {
-    Ok(netlink
-        .routes()
-        .await?
-        .iter()
-        .filter_map(|message| from_message(message, table))
-        .collect())
+    let routes = netlink.routes(move |message| from_message(&message, table));
+    Ok(routes.await?.into_iter().collect())
 }
 
 /// Adds, replaces or removes a route in the kernel routing table `table`.

@@ -1,4 +1,4 @@
-//! A blocking netlink socket, for threads that enter the network namespaces of pods.
+//! A blocking netlink socket, for threads that enter the network namespaces of pods and for large dumps.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -25,12 +25,13 @@ const BUFFER_LEN: usize = 1 << 16;
 pub(crate) struct BlockingSocket(OwnedFd);
 
 impl BlockingSocket {
-    pub(crate) fn open(protocol: Protocol) -> io::Result<Self> {
+    /// Opens a socket for a netlink protocol. `None` is `NETLINK_ROUTE`.
+    pub(crate) fn open(protocol: Option<Protocol>) -> io::Result<Self> {
         let socket = socket_with(
             AddressFamily::NETLINK,
             SocketType::RAW,
             SocketFlags::CLOEXEC,
-            Some(protocol),
+            protocol,
         )?;
         set_socket_timeout(&socket, Timeout::Recv, Some(TIMEOUT))?;
         Ok(Self(socket))

@@ -97,7 +97,7 @@ impl Uplinks {
     pub(crate) async fn find(netlink: &Netlink, selectors: &[String]) -> Result<Self, UplinkError> {
         let links = netlink.links().await?;
         let addresses = netlink.host_addresses().await?;
-        let routes = netlink.routes().await?;
+        let routes = netlink.foreign_routes().await?;
         choose(selectors, &links, &addresses, &routes)
     }
 

@@ -56,7 +56,7 @@ impl Socket {
 
 impl Diagnosis {
     pub(super) fn open() -> io::Result<Self> {
-        BlockingSocket::open(SOCK_DIAG).map(Self)
+        BlockingSocket::open(Some(SOCK_DIAG)).map(Self)
     }
 
     /// Lists all connected sockets of the given IP protocols (TCP or UDP).
