@@ -56,6 +56,7 @@ impl Reconciler {
     pub(super) async fn repair_network(&mut self) -> Result<(), NetworkChanged> {
         let begin = Instant::now();
         self.repair_interfaces().await?;
+        self.check_addresses().await?;
 
         // Routes come last, because they need their interfaces and source addresses.
         match self.datapath.reload_routes().await {
@@ -68,7 +69,8 @@ impl Reconciler {
         Ok(())
     }
 
-    /// Like [`Self::repair_network`], but does not read the routes.
+    /// Like [`Self::repair_network`], but leaves out the steps that read all routes. The choice of
+    /// uplinks is one of them.
     pub(super) async fn repair_interfaces(&mut self) -> Result<(), NetworkChanged> {
         if let Err(error) = self.datapath.repair_filters().await {
             warn!(error = chain(&*error), "tc filters not checked");
@@ -85,6 +87,6 @@ impl Reconciler {
         if let Err(error) = self.endpoints.repair_interfaces().await {
             warn!(error = chain(&error), "cannot repair pod interfaces");
         }
-        self.check_addresses().await
+        Ok(())
     }
 }
