@@ -17,8 +17,8 @@ use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
     ClusterId, ClusterService, Identity, IpIdentityPair, IpOrPrefix, IpPrefix, Keyspace, Kind,
-    Labels, LandbridgeRecord, NamedPort, NamespacedName, Node, NumericIdentity, ObjectName, Origin,
-    RecordError, RecordName,
+    Labels, LandbridgeRecord, Layout, NamedPort, NamespacedName, Node, NumericIdentity, ObjectName,
+    Origin, RecordError, RecordName,
 };
 
 pub(crate) use self::remote_service::RemoteService;
@@ -220,8 +220,12 @@ impl Records {
     ) -> Result<(), RecordError> {
         match name {
             RecordName::Node(node) => {
-                self.nodes
-                    .insert(node.clone(), Node::decode(origin, node, value)?);
+                let mut record = Node::decode(origin, node, value)?;
+                // Labels are most of a record's memory, and only those of own nodes are used.
+                if self.keyspace.layout == Layout::Cache {
+                    record.labels = BTreeMap::new();
+                }
+                self.nodes.insert(node.clone(), record);
             }
             RecordName::Identity(number) => {
                 let identity = Identity::decode(origin, *number, value)?;
