@@ -400,6 +400,7 @@ impl IpOwner {
             service_account: String::new(),
             named_ports,
             pod_labels,
+            is_in_pod_cidr: false,
         }
     }
 }

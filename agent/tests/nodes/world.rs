@@ -238,6 +238,7 @@ impl World {
             service_account: String::new(),
             named_ports: Vec::new(),
             pod_labels: [].into(),
+            is_in_pod_cidr: false,
         };
         self.put(
             &origin().keyspace.key(&RecordName::Ip(record.ip)),

@@ -49,7 +49,8 @@ use super::cilium_peers::CiliumPeers;
 use super::keys::{ProtectedRecords, in_order};
 use super::policies::{isolating_record, policy_records, published_records};
 use super::records::{
-    ClusterFacts, MAX_RECORD_BYTES, Records, allocation_records, canaries, cluster_records,
+    ClusterFacts, MAX_RECORD_BYTES, PodAddress, Records, allocation_records, canaries,
+    cluster_records,
 };
 
 /// Maximum total size in bytes of the labels that make up a pod's security identity. Identities are
@@ -913,8 +914,7 @@ impl Publication {
                 let origin = self.origin(&self.objects, &pod.name.namespace);
                 records.address(
                     &origin,
-                    *address,
-                    host_ip,
+                    PodAddress::new(&self.facts, *address, host, host_ip),
                     identity,
                     pod,
                     self.answer_to_peers(pod),

@@ -6,7 +6,7 @@ use std::time::SystemTime;
 
 use landbridge_kvstore_schema::{
     AddressRange, AddressType, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode,
-    EndpointSlicesExportMode, Family, Identity, IpIdentityPair, IpOrPrefix, Kind, Labels,
+    EndpointSlicesExportMode, Family, Identity, IpIdentityPair, IpOrPrefix, IpPrefix, Kind, Labels,
     LandbridgeKey, LandbridgeRecord, NamespacedName, Node as NodeRecord, NodeAddress, NodeKeys,
     NumericIdentity, Origin, ReuseRecord, ServiceCidrs, SharedFacts, Translation,
     cluster_config_key, load_balancer_ips_key, node_port_key, pod_cidr_key, rfc3339,
@@ -147,19 +147,18 @@ impl Records {
         );
     }
 
-    /// Adds the record of one address of a pod. `host_ip` is the address of its node.
+    /// Adds the record of one address of a pod.
     pub(super) fn address(
         &mut self,
         origin: &Origin,
-        address: IpAddr,
-        host_ip: IpAddr,
+        address: PodAddress,
         identity: NumericIdentity,
         pod: &Pod,
         pod_labels: BTreeMap<String, Option<String>>,
     ) {
         let pair = IpIdentityPair {
-            ip: IpOrPrefix::address(address),
-            host_ip: Some(host_ip),
+            ip: IpOrPrefix::address(address.ip),
+            host_ip: Some(address.host_ip),
             identity,
             encryption_key: 0,
             metadata: String::new(),
@@ -168,8 +167,35 @@ impl Records {
             service_account: pod.service_account.to_string(),
             named_ports: pod.named_ports.to_vec(),
             pod_labels,
+            is_in_pod_cidr: address.is_in_pod_cidr,
         };
         self.add(origin.keyspace.key(&pair.record_name()), pair.encode());
+    }
+}
+
+/// An address of a pod, and how other nodes reach it.
+#[derive(Clone, Copy)]
+pub(super) struct PodAddress {
+    ip: IpAddr,
+    /// The address of the pod's node.
+    host_ip: IpAddr,
+    /// Whether the record of the pod's node has a pod CIDR that contains `ip`.
+    is_in_pod_cidr: bool,
+}
+
+impl PodAddress {
+    pub(super) fn new(facts: &ClusterFacts, ip: IpAddr, node: &Node, host_ip: IpAddr) -> Self {
+        let pod_cidr = match ip {
+            IpAddr::V4(_) => node.pod_cidr.map(IpPrefix::V4),
+            IpAddr::V6(_) => node.pod_cidr6.map(IpPrefix::V6),
+        };
+        let is_published = facts.cidrs.ipam != Ipam::Chained;
+
+        Self {
+            ip,
+            host_ip,
+            is_in_pod_cidr: is_published && pod_cidr.is_some_and(|cidr| cidr.contains(ip)),
+        }
     }
 }
 

@@ -28,6 +28,7 @@ mod cluster;
 mod excerpt;
 mod landbridge;
 mod name;
+mod pod_selection;
 mod prefix;
 mod rejection;
 mod translation;
@@ -78,6 +79,9 @@ pub use landbridge::{
     signed_certificate_key, stopped_fault_key, used_ca_key,
 };
 pub use name::{InvalidName, NamespacedName, ObjectName};
+pub use pod_selection::{
+    ClusterPods, InvalidPodSelection, OptionalPod, PEER_IP_PREFIX, PodSelection, SelectedKeys,
+};
 pub use prefix::{Family, InvalidPrefix, IpOrPrefix, IpPrefix, Ipv4Prefix, Ipv6Prefix, Prefix};
 pub use rejection::{RecordError, Rejection};
 pub use translation::{

@@ -173,6 +173,7 @@ impl Records {
             service_account: "default".to_owned(),
             named_ports: Vec::new(),
             pod_labels: [].into(),
+            is_in_pod_cidr: true,
         }
     }
 

@@ -21,6 +21,7 @@ fn pod_record(cluster: &str, address: &str, host: &str, pod: (&str, &str)) -> Re
         service_account: String::new(),
         named_ports: Vec::new(),
         pod_labels: [].into(),
+        is_in_pod_cidr: true,
     };
     (
         origin(cluster).keyspace.key(&pair.record_name()),

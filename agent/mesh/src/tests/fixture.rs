@@ -166,6 +166,7 @@ fn ip_record_of(
         service_account: String::new(),
         named_ports: Vec::new(),
         pod_labels: [].into(),
+        is_in_pod_cidr: false,
     };
     (
         origin(cluster).keyspace.key(&pair.record_name()),

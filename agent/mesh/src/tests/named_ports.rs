@@ -64,6 +64,7 @@ fn records(index: usize, (identity_index, http): Pod) -> Vec<Record> {
         service_account: String::new(),
         named_ports: pod.named_ports.clone(),
         pod_labels: [].into(),
+        is_in_pod_cidr: true,
     };
     let of_address = (
         origin(cluster).keyspace.key(&pair.record_name()),

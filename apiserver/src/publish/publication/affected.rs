@@ -78,21 +78,21 @@ fn add_namespace_changes(
     }
 }
 
-/// Adds each changed node to `affected`. If a node's IP has changed, its pods are added too,
-/// because their records contain the node IP.
+/// Adds each changed node to `affected`. If a node's IP or pod CIDRs have changed, its pods are
+/// added too, because their records depend on both.
 fn add_node_changes(
     old_objects: &Objects,
     new_objects: &Objects,
     affected: &mut BTreeSet<Subject>,
 ) {
-    let node_ip = |node: Option<&Arc<Node>>| node.map(|node| node.internal_ip());
+    let addresses = |node: &Arc<Node>| (node.internal_ip(), node.pod_cidr, node.pod_cidr6);
     let mut moved_nodes = BTreeSet::new();
     for change in old_objects.nodes.diff(&new_objects.nodes) {
         let name = &changed_object(&change).name;
         affected.insert(Subject::Node(name.clone()));
 
         let (old_node, new_node) = sides(&change);
-        if node_ip(old_node) != node_ip(new_node) {
+        if old_node.map(addresses) != new_node.map(addresses) {
             moved_nodes.insert(name);
         }
     }

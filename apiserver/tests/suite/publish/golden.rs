@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use landbridge_objects::addresses::Ipam;
+
 use super::support::{demo, facts, objects, publish};
 
 /// Parses lines of `<key> <value>`.
@@ -56,6 +58,28 @@ fn pods_without_an_address_have_an_identity() {
     );
     let (found, _) = publish(&demo("a"), &facts("a", 1));
     assert!(found["cilium/state/services/v1/a/shop/vault"].contains(r#""backends":{}"#));
+}
+
+#[test]
+fn only_addresses_in_a_published_pod_cidr_of_their_node_are_marked() {
+    for (ipam, address, is_marked) in [
+        (Ipam::Kubernetes, "10.1.1.9", true),
+        (Ipam::Kubernetes, "10.1.2.9", false),
+        (Ipam::Chained, "10.1.1.9", false),
+    ] {
+        let text = format!(
+            "apiVersion: v1\nkind: Node\nmetadata: {{name: a1}}\nspec: {{podCIDR: 10.1.1.0/24}}\n\
+             status: {{addresses: [{{type: InternalIP, address: 172.30.1.1}}]}}\n---\n\
+             apiVersion: v1\nkind: Pod\nmetadata: {{name: web, namespace: shop}}\n\
+             spec: {{containers: [], nodeName: a1}}\nstatus: {{podIPs: [{{ip: {address}}}]}}\n"
+        );
+        let mut facts = facts("a", 1);
+        facts.cidrs.ipam = ipam;
+
+        let (found, _) = publish(&objects(&text), &facts);
+        let record = &found[&format!("cilium/state/ip/v1/default/{address}")];
+        assert_eq!(record.contains("InPodCIDR"), is_marked, "{ipam:?} {record}");
+    }
 }
 
 #[test]

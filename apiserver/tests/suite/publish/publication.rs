@@ -92,9 +92,10 @@ fn any_namespace() -> impl Strategy<Value = Object> {
 }
 
 fn any_node() -> impl Strategy<Value = Object> {
-    (1..3, select(vec![json!([]), json!([{"type": "InternalIP", "address": "172.30.1.1"}])])).prop_map(
-        |(number, addresses)| {
-            let spec = json!({"podCIDR": format!("10.1.{number}.0/24")});
+    (1..3, select(vec![json!([]), json!([{"type": "InternalIP", "address": "172.30.1.1"}])]), select(vec![0, 128])).prop_map(
+        |(number, addresses, first_address)| {
+            // The pods' addresses are in only one of the two halves.
+            let spec = json!({"podCIDR": format!("10.1.{number}.{first_address}/25")});
             let node = json!({"metadata": {"name": format!("n{number}")}, "spec": spec, "status": {"addresses": addresses}});
             Object::Node(parse(node, Node::from_kubernetes))
         },

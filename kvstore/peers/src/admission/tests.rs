@@ -101,6 +101,7 @@ pub(crate) fn pod(ip: &str, host: Option<&str>, identity: u32) -> IpIdentityPair
         service_account: String::new(),
         named_ports: vec![],
         pod_labels: [].into(),
+        is_in_pod_cidr: false,
     }
 }
 

@@ -40,6 +40,11 @@ pub struct IpIdentityPair {
     ///
     /// Cilium ignores this field. Entries beyond the limits of [`WantedLabels`] are omitted.
     pub pod_labels: BTreeMap<String, Option<String>>,
+    /// Whether the address is in a pod CIDR of the node at `host_ip`. Other nodes can then reach
+    /// the pod without this record, and read it only [if they need it](crate::PodSelection).
+    ///
+    /// Cilium neither sets nor reads this field.
+    pub is_in_pod_cidr: bool,
 }
 
 /// A container port that network policies can refer to by name.
@@ -81,7 +86,23 @@ impl IpIdentityPair {
             k8s_service_account: Zero(self.service_account.clone()),
             named_ports: Zero(named_ports),
             pod_labels: Zero(limit_pod_labels(self.pod_labels.clone())),
+            is_in_pod_cidr: Zero(self.is_in_pod_cidr),
         })
+    }
+
+    /// Returns the identity in an encoded record that has [`Self::is_in_pod_cidr`] set.
+    ///
+    /// This avoids the cost of decoding by relying on the layout that [`Self::encode`] produces.
+    /// A record with another layout yields `None`, and is therefore delivered to all readers.
+    pub(crate) fn identity_if_in_pod_cidr(value: &[u8]) -> Option<NumericIdentity> {
+        const LAST_FIELD: &[u8] = br#","LandbridgeInPodCIDR":true}"#;
+        /// Only the fields `IP`, `Mask` and `HostIP` precede the identity, and they have no commas.
+        const IDENTITY_INDEX: usize = 3;
+
+        let mut fields = value.strip_suffix(LAST_FIELD)?.split(|byte| *byte == b',');
+        let digits = fields.nth(IDENTITY_INDEX)?.strip_prefix(br#""ID":"#)?;
+        let identity = std::str::from_utf8(digits).ok()?.parse().ok()?;
+        Some(NumericIdentity(identity))
     }
 
     /// Decodes and validates the IP-to-identity record that the cluster `origin` published for `ip`.
@@ -125,6 +146,9 @@ struct Wire {
     named_ports: Zero<Vec<WireNamedPort>>,
     #[serde(rename = "LandbridgeLabels", skip_serializing_if = "Zero::is_zero")]
     pod_labels: Zero<BTreeMap<String, Option<String>>>,
+    /// This has to remain the last field. See [`IpIdentityPair::identity_if_in_pod_cidr`].
+    #[serde(rename = "LandbridgeInPodCIDR", skip_serializing_if = "Zero::is_zero")]
+    is_in_pod_cidr: Zero<bool>,
 }
 
 #[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -169,6 +193,7 @@ impl Wire {
                 .map(named_port)
                 .collect::<Result<_, _>>()?,
             pod_labels: limit_pod_labels(self.pod_labels.0),
+            is_in_pod_cidr: self.is_in_pod_cidr.0,
         })
     }
 }

@@ -6,6 +6,7 @@
 
 mod golden;
 mod landbridge;
+mod pod_selection;
 mod properties;
 mod rejections;
 mod samples;

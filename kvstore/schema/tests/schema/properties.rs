@@ -213,6 +213,7 @@ fn any_pair(cluster: ClusterId) -> impl Strategy<Value = IpIdentityPair> {
                 service_account,
                 named_ports: ports.into_iter().map(named).collect(),
                 pod_labels: [].into(),
+                is_in_pod_cidr: false,
             }
         })
 }

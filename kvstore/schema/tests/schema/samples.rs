@@ -113,6 +113,7 @@ pub(crate) fn pod_ip() -> IpIdentityPair {
         service_account: "cart".to_owned(),
         named_ports: vec![],
         pod_labels: [].into(),
+        is_in_pod_cidr: false,
     }
 }
 
@@ -136,6 +137,7 @@ pub(crate) fn ip_prefix() -> IpIdentityPair {
             named("http", 8080, Protocol::Tcp),
         ],
         pod_labels: [].into(),
+        is_in_pod_cidr: false,
     }
 }
 

@@ -219,6 +219,7 @@ fn add_pod(agent: &Agent, number: u8) -> Result<(Ipv4Addr, Duration)> {
         service_account: String::new(),
         named_ports: Vec::new(),
         pod_labels: [].into(),
+        is_in_pod_cidr: false,
     };
     store.write(vec![(
         own_origin()?.keyspace.key(&pair.record_name()),

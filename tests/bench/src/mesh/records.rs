@@ -132,6 +132,7 @@ impl Size {
             service_account: String::new(),
             named_ports: Vec::new(),
             pod_labels: [].into(),
+            is_in_pod_cidr: true,
         };
         (
             Keyspace {
