@@ -24,6 +24,7 @@ mod maintenance;
 pub(crate) mod proxy;
 mod queue;
 mod range_stream;
+mod selection;
 mod service;
 mod state;
 mod status;

@@ -60,6 +60,26 @@ impl KeyRange {
         matches!(self, Self::Between(start, end) if start >= end)
     }
 
+    /// Returns the keys that are in both ranges, or `None` if there are none.
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
+        let common = match (self, other) {
+            (Self::Single(key), range) | (range, Self::Single(key)) => {
+                return range.contains(key).then(|| Self::Single(key.clone()));
+            }
+            (Self::From(start), Self::From(other_start)) => {
+                Self::From(start.max(other_start).clone())
+            }
+            (Self::From(start), Self::Between(other_start, end))
+            | (Self::Between(other_start, end), Self::From(start)) => {
+                Self::Between(start.max(other_start).clone(), end.clone())
+            }
+            (Self::Between(start, end), Self::Between(other_start, other_end)) => {
+                Self::Between(start.max(other_start).clone(), end.min(other_end).clone())
+            }
+        };
+        (!common.is_empty()).then_some(common)
+    }
+
     /// Returns the range as bounds for a lookup in an ordered map, or `None` if the range is empty.
     pub(crate) fn bounds(&self) -> Option<Bounds<'_>> {
         match self {
@@ -78,6 +98,28 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn an_intersection_has_the_keys_that_both_ranges_have() {
+        let keys = ["a", "b", "c"];
+        let mut ranges = Vec::new();
+        for key in keys {
+            for end in ["", "\0", "b", "c"] {
+                ranges.push(KeyRange::new(key.into(), end.into()));
+            }
+        }
+
+        for one in &ranges {
+            for other in &ranges {
+                let common = one.intersection(other);
+                for key in keys.map(str::as_bytes) {
+                    let is_in_both = one.contains(key) && other.contains(key);
+                    let is_common = common.as_ref().is_some_and(|range| range.contains(key));
+                    assert_eq!(is_common, is_in_both, "{one:?} {other:?}");
+                }
+            }
+        }
+    }
 
     #[test]
     fn end_of_one_zero_byte_means_no_end() {

@@ -175,13 +175,34 @@ impl Store {
         Ok(self.range_checked(request, &[]))
     }
 
+    /// Iterates over the keys in a range in ascending order, without counting or copying them. A
+    /// `revision` of zero or less means the current revision.
+    ///
+    /// # Errors
+    /// [`RangeError`] if the revision is compacted or in the future.
+    pub fn scan<'a>(
+        &'a self,
+        range: &'a KeyRange,
+        revision: i64,
+    ) -> Result<impl Iterator<Item = &'a KeyValue>, RangeError> {
+        self.check_revision(revision)?;
+
+        let revision = (revision > 0).then_some(revision);
+        let keys = range.bounds().map(|bounds| self.keys_at(bounds, revision));
+        Ok(keys.into_iter().flatten())
+    }
+
     /// Checks that the requested revision is neither compacted nor in the future. A range request
     /// that passes this check cannot fail.
     pub(crate) fn check_range(&self, request: &RangeRequest) -> Result<(), RangeError> {
-        if request.revision > self.revision() {
+        self.check_revision(request.revision)
+    }
+
+    fn check_revision(&self, revision: i64) -> Result<(), RangeError> {
+        if revision > self.revision() {
             return Err(RangeError::Future);
         }
-        if request.revision > 0 && request.revision < self.compacted {
+        if revision > 0 && revision < self.compacted {
             return Err(RangeError::Compacted);
         }
         Ok(())

@@ -3,14 +3,17 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use landbridge_kvstore_schema::PodSelection;
 use landbridge_kvstore_store::{
-    LeaseId, Op, Store, StoreError, TxnLimits, TxnRequest, TxnResponse,
+    LeaseId, Op, RangeRequest, Store, StoreError, TxnLimits, TxnRequest, TxnResponse,
 };
 use prost::Message;
+use tonic::metadata::MetadataValue;
 use tonic::{Extensions, Request, Response, Status};
 
 use super::convert::{self, TxnShape};
 use super::proto::etcdserverpb as pb;
+use super::selection::{self, Scope};
 use super::service::Service;
 use super::status;
 use crate::access::Credentials;
@@ -86,6 +89,28 @@ impl Service {
 
         self.counters().operations.count_txn(&response);
         Ok((self.header(revision), response))
+    }
+
+    /// Answers a range request that selects pods.
+    fn selective_range(
+        &self,
+        permissions: &Permissions,
+        request: &RangeRequest,
+        selection: &PodSelection,
+        scope: Scope,
+    ) -> Result<Response<pb::RangeResponse>, Status> {
+        // Scan a clone, so that writes do not wait.
+        let store = self.read_as(permissions, Store::clone)?;
+        let page = selection::page(&store, request, selection, scope).map_err(status::refused)?;
+        self.counters().operations.ranges.add(1);
+
+        let header = self.header(store.revision());
+        let mut response = Response::new(convert::range_response(header, page, request.keys_only));
+        response.metadata_mut().insert(
+            selection::APPLIED_HEADER,
+            MetadataValue::from_static("applied"),
+        );
+        Ok(response)
     }
 
     fn outcome(&self, applied: Applied) -> Result<(pb::ResponseHeader, Outcome), Status> {
@@ -182,9 +207,9 @@ impl pb::kv_server::Kv for Service {
         self.check_learner_range(&request)?;
         let credentials = Credentials::of(request.extensions());
         let buffers = buffers(request.extensions());
-        let request = request.into_inner();
-        let serializable = request.serializable;
-        let request = convert::range(&request)?;
+        let wire_request = request.into_inner();
+        let serializable = wire_request.serializable;
+        let request = convert::range(&wire_request)?;
 
         let check = |permissions: &Permissions| permissions.read(&request.range);
         let permissions = self.authorize(&credentials, check).await?;
@@ -193,6 +218,15 @@ impl pb::kv_server::Kv for Service {
             .await?;
 
         wait_for_room(buffers.as_ref()).await;
+        if let Some(selection) = selection::decode(&wire_request.pod_selection)? {
+            let scope = if wire_request.only_selected_pods {
+                Scope::OnlyPods
+            } else {
+                Scope::WithOtherRecords
+            };
+            return self.selective_range(&permissions, &request, &selection, scope);
+        }
+
         let read = |store: &Store| (store.revision(), store.range(&request));
         let (revision, response) = self.read_as(&permissions, read)?;
         let response = response.map_err(status::refused)?;

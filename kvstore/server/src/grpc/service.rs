@@ -175,7 +175,7 @@ impl Service {
     /// Dispatches changes to watches, until the future is dropped.
     pub(crate) async fn run_watches(self) {
         Arc::clone(&self.0.watch_hub)
-            .run(self.0.engine.revisions())
+            .run(self.0.engine.clone())
             .await;
     }
 

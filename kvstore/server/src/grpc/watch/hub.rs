@@ -16,16 +16,18 @@
 //! - A watch registers before it reads the store, so it cannot miss a change: any change that is
 //!   not yet in the store will arrive in the inbox.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use landbridge_kvstore_store::{Event, KeyRange, WatchFilter, WatchIndex, WatcherId};
-use tokio::sync::watch;
 
 use super::counters::{Counted, Gauge, WatchCounters};
 use super::inbox::{Inbox, InboxContents};
-use crate::engine::{ChangeFeed, NextChanges};
+use super::watches::ReadStore;
+use crate::engine::{ChangeFeed, Engine, NextChanges};
+use crate::grpc::selection::{Audience, WatchedPods};
 
 /// The maximum number of revisions that are dispatched to watch streams before the affected streams
 /// are woken.
@@ -55,14 +57,33 @@ struct RegisteredWatch {
     inbox: Arc<Inbox>,
     id: i64,
     filter: WatchFilter,
+    selection: Option<Arc<WatchedPods>>,
 }
 
 impl Registry {
     /// Adds `event` to the event buffer of every watch that matches it. The buffers whose streams
     /// need a wake-up are appended to `inboxes_to_wake`.
-    fn dispatch(&self, event: &Event, inboxes_to_wake: &mut Vec<Arc<Inbox>>) {
+    fn dispatch(
+        &self,
+        event: &Event,
+        store: &impl ReadStore,
+        inboxes_to_wake: &mut Vec<Arc<Inbox>>,
+    ) {
+        // The store is read at most once for each event, and only for watches that select pods.
+        let audience = LazyCell::new(|| {
+            if Audience::may_be_limited(event) {
+                store.read(|store| Audience::of(event, store))
+            } else {
+                Audience::Everyone
+            }
+        });
+
         self.index.matching(event.key(), |watch: &RegisteredWatch| {
-            if watch.filter.accepts(event) && watch.inbox.push(watch.id, event) {
+            let selection = watch.selection.as_deref();
+            let is_wanted = watch.filter.accepts(event)
+                && selection.is_none_or(|selection| audience.includes(selection));
+
+            if is_wanted && watch.inbox.push(watch.id, event) {
                 inboxes_to_wake.push(Arc::clone(&watch.inbox));
             }
         });
@@ -122,11 +143,12 @@ impl Hub {
     }
 
     /// Dispatches the changes of new revisions to watch streams until the store stops.
-    pub(crate) async fn run(self: Arc<Self>, mut revisions: watch::Receiver<i64>) {
+    pub(crate) async fn run(self: Arc<Self>, engine: Engine) {
+        let mut revisions = engine.revisions();
         while revisions.changed().await.is_ok() {
             // Yield to other tasks only while more revisions are waiting to be dispatched. Yielding
             // every time would make Tokio wake another thread for each write to the store.
-            while self.advance() && self.position() < *revisions.borrow() {
+            while self.advance(&engine) && self.position() < *revisions.borrow() {
                 tokio::task::yield_now().await;
             }
         }
@@ -134,7 +156,7 @@ impl Hub {
 
     /// Dispatches the changes of the next revisions to watch streams. Returns whether there were
     /// any new revisions.
-    pub(super) fn advance(&self) -> bool {
+    pub(super) fn advance(&self, store: &impl ReadStore) -> bool {
         // Hold the registry lock until the last dispatched revision is recorded, so that only one
         // task dispatches changes at a time.
         let mut registry = self.registry();
@@ -146,7 +168,7 @@ impl Hub {
                     return false;
                 };
                 for event in revisions.iter().flat_map(|changes| changes.iter()) {
-                    registry.dispatch(event, &mut inboxes_to_wake);
+                    registry.dispatch(event, store, &mut inboxes_to_wake);
                 }
                 last_event.revision()
             }
@@ -171,12 +193,6 @@ impl Hub {
             inbox.wake();
         }
         true
-    }
-
-    /// Dispatches changes to watch streams up to `revision`, which the store must already have
-    /// applied.
-    fn advance_to(&self, revision: i64) {
-        while self.position() < revision && self.advance() {}
     }
 
     /// Registers a new watch stream with an empty event buffer.
@@ -216,11 +232,13 @@ impl HubStream {
         watch_id: i64,
         range: KeyRange,
         filter: WatchFilter,
+        selection: Option<Arc<WatchedPods>>,
     ) -> Registration {
         let watch = RegisteredWatch {
             inbox: Arc::clone(&self.inbox),
             id: watch_id,
             filter,
+            selection,
         };
         let id = self.hub.registry().index.register(range, watch);
         Registration {
@@ -242,8 +260,8 @@ impl HubStream {
 
     /// Dispatches changes to watch streams up to `revision`, without waiting for the background
     /// dispatch task. The store must already have applied that revision.
-    pub(super) fn advance_to(&self, revision: i64) {
-        self.hub.advance_to(revision);
+    pub(super) fn advance_to(&self, revision: i64, store: &impl ReadStore) {
+        while self.hub.position() < revision && self.hub.advance(store) {}
     }
 
     /// Wakes the stream when all changes up to `revision` are dispatched. A stream waits for only

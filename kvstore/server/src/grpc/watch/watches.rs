@@ -30,6 +30,7 @@ use super::delivery::Delivery;
 use super::hub::{HubStream, Registration};
 use crate::access::{AccessError, Permissions};
 use crate::engine::Engine;
+use crate::grpc::selection::{self, Audience, WatchedPods};
 use crate::planted::{PlantedBug, planted};
 
 /// The watch ID in responses about the whole stream, or about a watch that was not created.
@@ -73,6 +74,8 @@ pub(super) struct Watches {
 struct Watch {
     watcher: Watcher,
     range: KeyRange,
+    /// The pods whose optional records the client wants, or `None` for all.
+    selection: Option<Arc<WatchedPods>>,
     /// The start revision that the client requested, or 0 if the client did not specify one.
     start: i64,
     fragment: bool,
@@ -149,8 +152,11 @@ impl Watch {
                 })
             }
             SyncState::Unsynced { .. } => {
-                let (step, store_revision) =
-                    store.read(|store| (watcher.step(store), store.revision()));
+                let selection = self.selection.as_deref();
+                let (step, store_revision) = store.read(|store| {
+                    let step = only_selected(watcher.step(store), selection, store);
+                    (step, store.revision())
+                });
                 if watcher.next_revision() > store_revision {
                     self.sync_state = SyncState::Synced(Vec::new());
                 }
@@ -252,11 +258,16 @@ impl Watches {
             return Err("mvcc: required revision has been compacted".to_owned());
         }
 
+        let selection = selection::decode(&request.pod_selection)
+            .map_err(|status| status.message().to_owned())?
+            .map(|selection| Arc::new(WatchedPods::new(selection)));
         let id = self.assign_id(request.watch_id)?;
 
         // Register the watch before reading the store, so that every later change is dispatched to
         // the watch.
-        let registration = self.hub_stream.register(id, range.clone(), filter);
+        let registration = self
+            .hub_stream
+            .register(id, range.clone(), filter, selection.clone());
         let (revision, watcher) = store.read(|store| {
             let watcher = Watcher::new(
                 store,
@@ -279,6 +290,7 @@ impl Watches {
         let watch = Watch {
             watcher,
             range,
+            selection,
             start: request.start_revision,
             fragment: request.fragment,
             progress_notify: if request.progress_notify {
@@ -459,7 +471,7 @@ impl Watches {
 
         let revision = store.read(Store::revision);
         self.requested_progress = Some(revision);
-        self.hub_stream.advance_to(revision);
+        self.hub_stream.advance_to(revision, store);
         self.take_inbox();
         self.wake_for_progress();
     }
@@ -467,7 +479,8 @@ impl Watches {
     /// Returns progress notifications for the watches that asked for them and have received no
     /// event in the past interval.
     pub(super) fn notify_progress(&mut self, store: &impl ReadStore) -> Vec<Output> {
-        self.hub_stream.advance_to(store.read(Store::revision));
+        self.hub_stream
+            .advance_to(store.read(Store::revision), store);
         self.take_inbox();
 
         let mut outputs = Vec::new();
@@ -598,6 +611,25 @@ impl Watches {
             .unwrap_or(requested_revision);
         self.hub_stream
             .wake_at(requested_revision.max(latest_start));
+    }
+}
+
+/// Removes the events about pods outside `selection` from a step through the store's history.
+fn only_selected(step: WatchStep, selection: Option<&WatchedPods>, store: &Store) -> WatchStep {
+    let Some(selection) = selection else {
+        return step;
+    };
+    let WatchStep::Events(mut batch) = step else {
+        return step;
+    };
+
+    batch.events.retain(|(event, _)| {
+        !Audience::may_be_limited(event) || Audience::of(event, store).includes(selection)
+    });
+    if batch.events.is_empty() {
+        WatchStep::Behind
+    } else {
+        WatchStep::Events(batch)
     }
 }
 

@@ -40,6 +40,7 @@ impl Fixture {
             0,
             KeyRange::prefix(prefix.as_bytes()),
             WatchFilter::default(),
+            None,
         );
         (stream, registration)
     }
@@ -60,7 +61,7 @@ async fn a_write_wakes_only_streams_with_a_matching_watch() {
     let (hot, _registration) = fixture.watch("hot/");
     for number in 0..100 {
         fixture.put(&format!("hot/{number}"));
-        assert!(fixture.hub.advance());
+        assert!(fixture.hub.advance(&fixture.store));
         assert!(was_woken(&hot).await);
         assert_eq!(hot.take().1.events.len(), 1);
     }
@@ -91,7 +92,7 @@ async fn the_inbox_of_a_stream_that_reads_nothing_is_bounded() {
     let (slow, _registration) = fixture.watch("");
     for number in 0..1_000 {
         fixture.put(&format!("{number}"));
-        fixture.hub.advance();
+        fixture.hub.advance(&fixture.store);
     }
     let (position, taken) = slow.take();
     assert_eq!(position, 1_001);
@@ -103,7 +104,7 @@ async fn the_inbox_of_a_stream_that_reads_nothing_is_bounded() {
     assert_eq!(fixture.hub.counters().pending_events(), 0);
     // Later events arrive in the inbox again.
     fixture.put("a");
-    fixture.hub.advance();
+    fixture.hub.advance(&fixture.store);
     assert_eq!(slow.take().1.events.len(), 1);
 }
 
@@ -115,9 +116,9 @@ async fn a_filtered_change_wakes_no_stream() {
         no_put: true,
         ..WatchFilter::default()
     };
-    let _registration = stream.register(0, KeyRange::prefix(b"a"), filter);
+    let _registration = stream.register(0, KeyRange::prefix(b"a"), filter, None);
     fixture.put("a");
-    fixture.hub.advance();
+    fixture.hub.advance(&fixture.store);
     assert!(!was_woken(&stream).await);
     fixture
         .store
@@ -127,7 +128,7 @@ async fn a_filtered_change_wakes_no_stream() {
         })
         .unwrap();
     fixture.feed.record(&fixture.store);
-    fixture.hub.advance();
+    fixture.hub.advance(&fixture.store);
     assert!(was_woken(&stream).await);
 }
 
@@ -137,9 +138,9 @@ async fn after_lost_changes_all_watches_read_the_history_from_there_on() {
     let (one, _first) = fixture.watch("a");
     let (other, _second) = fixture.watch("b");
     fixture.put("a");
-    fixture.hub.advance();
+    fixture.hub.advance(&fixture.store);
     fixture.feed.replace(&fixture.store);
-    fixture.hub.advance();
+    fixture.hub.advance(&fixture.store);
     for stream in [&one, &other] {
         assert!(was_woken(stream).await);
     }
@@ -160,10 +161,10 @@ async fn a_stream_is_woken_at_the_revision_that_it_waits_for() {
     let mut stream = fixture.hub.add_stream();
     stream.wake_at(3);
     fixture.put("a");
-    fixture.hub.advance();
+    fixture.hub.advance(&fixture.store);
     assert!(!was_woken(&stream).await);
     fixture.put("a");
-    fixture.hub.advance();
+    fixture.hub.advance(&fixture.store);
     assert!(was_woken(&stream).await);
     stream.wake_at(2);
     assert!(

@@ -240,7 +240,7 @@ fn check(actions: Vec<Action>) -> Result<(), TestCaseError> {
                 }
             }
             Action::Advance => {
-                hub.advance();
+                hub.advance(&store);
                 watches.take_inbox();
             }
             Action::Lose => feed.replace(&store),

@@ -55,6 +55,7 @@ impl Generator {
                 0
             },
             fragment: self.chance(200),
+            ..pb::WatchCreateRequest::default()
         };
         Operation::Watch {
             stream: self.stream(),
