@@ -473,7 +473,9 @@ impl Reconciler {
                     self.first_read_completed();
                 }
             }
-            FeedEvent::Interrupted { .. } | FeedEvent::TooManyKeys { .. } => {}
+            FeedEvent::Selected(_)
+            | FeedEvent::Interrupted { .. }
+            | FeedEvent::TooManyKeys { .. } => {}
         }
     }
 

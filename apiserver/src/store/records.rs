@@ -85,7 +85,10 @@ async fn watch_records<K: Ord + Clone, T: Clone>(
                 unreadable.remove(&key);
             }
             FeedEvent::Synced { .. } => is_complete = true,
-            FeedEvent::Progress { .. } | FeedEvent::Relisting | FeedEvent::TooManyKeys { .. } => {
+            FeedEvent::Progress { .. }
+            | FeedEvent::Relisting
+            | FeedEvent::Selected(_)
+            | FeedEvent::TooManyKeys { .. } => {
                 continue;
             }
             FeedEvent::Interrupted { error } => {

@@ -10,18 +10,20 @@ use etcd_client::proto::{
 };
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, PutOptions, Txn, TxnOp};
 use fastrand::Rng;
+use landbridge_kvstore_schema::PodSelection;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
 use crate::connection::{Connection, Connections};
 use crate::error::ClientError;
+use crate::extended_api::RangeRequest;
 use crate::feed::{self, Feed};
 use crate::fence::{Fence, guarded};
 use crate::key_range::KeyRange;
 use crate::key_value::{Creation, Header, KeyValue, Listing, Probe};
 use crate::lease::{self, LeaseKeeper};
 use crate::options::{ClientOptions, OptionsError};
-use crate::page::{Page, PageLimit, Position};
+use crate::page::{Listed, Page, PageLimit, Position};
 use crate::request::{Effect, Requests, ResponseError};
 
 /// The key that health probes read. Every user of a Landbridge store may read this key, and it does
@@ -152,7 +154,9 @@ impl KvClient {
     async fn list_once(&self, prefix: &str) -> Result<Listing, ClientError> {
         let range = KeyRange::of_prefix(prefix);
         let mut limit = PageLimit::default();
-        let first_page = self.page(prefix, &range, None, &mut limit).await?;
+        let first_page = self
+            .page(prefix, &range, None, Listed::Everything, &mut limit)
+            .await?;
         let Header {
             cluster_id,
             revision,
@@ -166,6 +170,7 @@ impl KvClient {
                     prefix,
                     &range,
                     Some(Position { start, revision }),
+                    Listed::Everything,
                     &mut limit,
                 )
                 .await?;
@@ -196,22 +201,15 @@ impl KvClient {
         prefix: &str,
         range: &KeyRange,
         position: Option<Position>,
+        listed: Listed<'_>,
         limit: &mut PageLimit,
     ) -> Result<Page, ClientError> {
-        let options = GetOptions::new().with_range(range.end.clone());
-        let (start, options) = match position {
-            None => (range.start.clone(), options),
-            Some(Position { start, revision }) => (start, options.with_revision(revision)),
-        };
+        let mut request = listed.request(range, position);
 
-        let check = |response| Page::from_wire(range, &start, response);
         let started = Instant::now();
         let page = loop {
-            let options = options.clone().with_limit(limit.keys());
-            match self
-                .range("list", prefix, start.clone(), options, check)
-                .await
-            {
+            request.limit = limit.keys();
+            match self.request_page(prefix, range, &request).await {
                 Err(ClientError::TooLarge { .. }) if limit.keys() > 1 => limit.decrease(),
                 // On a slow link, a page of the same size would never arrive in time.
                 Err(error @ ClientError::TimedOut { .. }) => {
@@ -229,6 +227,27 @@ impl KvClient {
         }
         self.requests.note_skipped(prefix, &page.skipped);
         Ok(page)
+    }
+
+    async fn request_page(
+        &self,
+        prefix: &str,
+        range: &KeyRange,
+        request: &RangeRequest,
+    ) -> Result<Page, ClientError> {
+        let send = |connection: Arc<Connection>| async move {
+            let response = connection.extended.clone().range(request.clone()).await?;
+            let page = Page::from_wire(range, &request.key, response.message)
+                .map_err(ResponseError::Malformed)?;
+
+            Ok(Page {
+                is_selective: response.is_selective,
+                ..page
+            })
+        };
+        self.requests
+            .call("list", prefix, Effect::Reads, send)
+            .await
     }
 
     async fn range<T>(
@@ -546,7 +565,26 @@ impl KvClient {
 
     /// Lists the keys with `prefix` and watches them. Must be called within a Tokio runtime.
     pub fn feed(&self, prefix: &str) -> Feed {
-        feed::start(self.clone(), prefix, feed::SILENCE, usize::MAX)
+        feed::start(self.clone(), prefix, feed::SILENCE, usize::MAX, None)
+    }
+
+    /// Like [`KvClient::feed`], but delivers the optional records of only those pods that the
+    /// latest value of `selection` includes. [`FeedEvent::Selected`](crate::FeedEvent::Selected)
+    /// says when a new value has taken effect.
+    ///
+    /// A store without support for selections, such as etcd, delivers all pods.
+    pub fn feed_with_selection(
+        &self,
+        prefix: &str,
+        selection: watch::Receiver<Arc<PodSelection>>,
+    ) -> Feed {
+        feed::start(
+            self.clone(),
+            prefix,
+            feed::SILENCE,
+            usize::MAX,
+            Some(selection),
+        )
     }
 
     /// Lists and watches the keys with `prefix` in an untrusted store, with bounded memory use.
@@ -564,7 +602,7 @@ impl KvClient {
         max_keys: usize,
         progress_interval: Duration,
     ) -> Feed {
-        feed::start(self.clone(), prefix, progress_interval, max_keys)
+        feed::start(self.clone(), prefix, progress_interval, max_keys, None)
     }
 
     /// Lists and watches the keys with `prefix`, and sends
@@ -573,7 +611,7 @@ impl KvClient {
     ///
     /// Each progress event costs the store one request and one response.
     pub fn feed_with_progress(&self, prefix: &str, interval: Duration) -> Feed {
-        feed::start(self.clone(), prefix, interval, usize::MAX)
+        feed::start(self.clone(), prefix, interval, usize::MAX, None)
     }
 
     /// Returns how many keys the client has ignored in the store's responses because they are not

@@ -16,8 +16,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
 
 use etcd_client::{
-    Certificate, ClusterClient, ConnectOptions, Identity, KvClient, LeaseClient, TlsOptions,
-    WatchClient,
+    Certificate, Client, ClusterClient, ConnectOptions, Identity, KvClient, LeaseClient, TlsOptions,
 };
 use fastrand::Rng;
 use tokio_util::sync::CancellationToken;
@@ -26,6 +25,7 @@ use tonic::transport::Uri;
 use crate::backoff::Rotation;
 use crate::call::Call;
 use crate::error::ClientError;
+use crate::extended_api::ExtendedApi;
 use crate::options::{OptionsError, TlsFiles, check_endpoints};
 
 /// Connect timeout per endpoint. When it expires, the client tries the next endpoint.
@@ -39,7 +39,7 @@ pub(crate) struct Connection {
     number: u64,
     pub(crate) endpoint: String,
     pub(crate) kv: KvClient,
-    pub(crate) watch: WatchClient,
+    pub(crate) extended: ExtendedApi,
     pub(crate) lease: LeaseClient,
     pub(crate) cluster: ClusterClient,
     /// Cancelled once the connection has failed and its endpoint is no longer one of the client's.
@@ -246,7 +246,9 @@ impl Connections {
 
         // This call does not contact the store yet. `etcd_client` connects on the first request,
         // unless it has to log in with a user name.
-        let client = etcd_client::Client::connect([&call.endpoint], Some(options)).await;
+        let (extended, channel) = ExtendedApi::new(self.max_message_bytes);
+        let endpoints = [&call.endpoint];
+        let client = Client::connect_with_balanced_channel(endpoints, Some(options), channel).await;
         let client = client.map_err(|error| ClientError::from_library(call.clone(), error))?;
         Ok(Connection {
             number: 0,
@@ -254,9 +256,7 @@ impl Connections {
             kv: client
                 .kv_client()
                 .max_decoding_message_size(self.max_message_bytes),
-            watch: client
-                .watch_client()
-                .max_decoding_message_size(self.max_message_bytes),
+            extended,
             cluster: client.cluster_client(),
             lease: client.lease_client(),
             abandoned: CancellationToken::new(),

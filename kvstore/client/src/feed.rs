@@ -7,17 +7,23 @@
 //! When the queue is full, the task stops reading, and later changes stay in the store's history.
 
 mod key_map;
+mod selection;
 mod state;
 #[cfg(test)]
 mod tests;
 mod watch;
 mod wire;
 
+use std::future::pending;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
+use landbridge_kvstore_schema::PodSelection;
 use tokio::sync::mpsc;
+use tokio::sync::watch::Receiver;
+use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, debug_span, info};
 
@@ -28,7 +34,7 @@ use crate::client::KvClient;
 use crate::error::ClientError;
 use crate::key_range::KeyRange;
 use crate::key_value::KeyValue;
-use crate::page::PageLimit;
+use crate::page::{Listed, PageLimit};
 
 /// Capacity of the queue of key events, slightly more than the number of keys in one listing page.
 const QUEUE_LEN: usize = 512;
@@ -38,13 +44,17 @@ const QUEUE_BYTES: usize = 4 << 20;
 /// How often to poll the store for a new revision while watching is impossible, because the latest
 /// revision's events are too large to receive.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// After listing added pods, a feed waits this many times as long before it does so again. This
+/// limits the share of the store's time that one receiver can use.
+const PAUSE_FACTOR: u32 = 4;
+const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// An event from listing and watching store keys with a [`Feed`].
 #[derive(Clone, Debug)]
 pub enum FeedEvent {
     /// A key was created or changed, or was found by the initial listing of the prefix.
     Upsert(KeyValue),
-    /// A key was deleted.
+    /// A key was deleted, or its pod is no longer selected.
     Delete {
         /// The deleted key, which an earlier [`FeedEvent::Upsert`] has always announced.
         key: String,
@@ -62,6 +72,12 @@ pub enum FeedEvent {
     ///
     /// Sent after the initial list, and after each relist that follows a loss of watch history.
     Synced { revision: i64 },
+    /// From now on, the feed delivers at least the pods in this selection. The pods that it adds were
+    /// delivered before this event, and the pods that it drops are deleted after it.
+    ///
+    /// Only [`KvClient::feed_with_selection`] sends this event: before each [`FeedEvent::Synced`],
+    /// and after a change of the selection.
+    Selected(Arc<PodSelection>),
     /// All changes up to `revision` were delivered.
     ///
     /// An idle watch sends this event about every 15 seconds, or at the interval passed to
@@ -115,6 +131,7 @@ pub(crate) fn start(
     prefix: &str,
     progress_interval: Duration,
     max_keys: usize,
+    selection: Option<Receiver<Arc<PodSelection>>>,
 ) -> Feed {
     let (sender, events) = mpsc::channel(QUEUE_LEN);
     let rng = client.requests().connections.fork_rng();
@@ -126,8 +143,12 @@ pub(crate) fn start(
         progress_interval,
         max_keys,
     };
+    let selection = selection.map(|wanted| SelectionSource {
+        wanted,
+        not_before: Instant::now(),
+    });
     let task = source
-        .run(sender, rng)
+        .run(sender, selection, rng)
         .instrument(debug_span!("feed", prefix));
     Feed {
         events,
@@ -144,10 +165,19 @@ struct Source {
     max_keys: usize,
 }
 
+/// The selections that the receiver of a feed wants.
+struct SelectionSource {
+    wanted: Receiver<Arc<PodSelection>>,
+    /// The earliest time at which added pods may be listed again.
+    not_before: Instant,
+}
+
 /// What one read from the store passes on to the next.
 #[derive(Default)]
 struct ReadState {
     watch: Option<Watch>,
+    /// Whether a new watch has to report at once when it has caught up.
+    needs_progress: bool,
     page_limit: PageLimit,
     catch_up_timeout: CatchUpTimeout,
 }
@@ -157,14 +187,44 @@ impl Source {
     ///
     /// Each iteration performs the read that the [`FeedState`] state machine asks for, and hands it
     /// the result. Runs until the receiver is dropped or the key limit is exceeded.
-    async fn run(self, events: mpsc::Sender<FeedEvent>, mut rng: Rng) {
+    async fn run(
+        self,
+        events: mpsc::Sender<FeedEvent>,
+        mut selection: Option<SelectionSource>,
+        mut rng: Rng,
+    ) {
         let prefix = &self.prefix;
         let mut state = FeedState::new(self.max_keys);
         let mut reads = ReadState::default();
         let mut queued_bytes = 0;
 
         loop {
-            let input = match self.read(state.step(), &mut reads).await {
+            if let Some(source) = &mut selection
+                && let Some(wanted) = source.wanted_now(&state)
+                && send_events(&events, state.select(wanted), &mut queued_bytes)
+                    .await
+                    .is_break()
+            {
+                return;
+            }
+
+            // A watch has to be replaced when the pods that it should report have changed.
+            let step = state.step();
+            reads.watch.take_if(|watch| !step.can_use(&watch.selection));
+            reads.needs_progress = state.is_catching_up();
+
+            let is_extending = matches!(step, Step::Extend { .. });
+            let started = Instant::now();
+            let interrupting_source = selection.as_mut().filter(|_| state.can_pause_watch());
+            let result = tokio::select! {
+                result = self.read(step, &mut reads) => result,
+                () = changed(interrupting_source) => continue,
+            };
+            if is_extending && let Some(source) = &mut selection {
+                source.note_listing(started);
+            }
+
+            let input = match result {
                 Ok(input) => input,
                 Err(ClientError::RevisionGone { .. }) => Input::Compacted,
                 Err(error) => Input::Failed(error),
@@ -181,7 +241,7 @@ impl Source {
             }
 
             // Close the watch if it has ended, or if the state machine has gone back to listing.
-            let needs_relist = reads.watch.is_some() && matches!(state.step(), Step::List(_));
+            let needs_relist = reads.watch.is_some() && state.is_listing();
             if needs_relist {
                 info!(prefix, "watch history is lost, listing again");
             }
@@ -208,31 +268,47 @@ impl Source {
         } = self;
         let ReadState {
             watch,
+            needs_progress,
             page_limit,
             catch_up_timeout,
         } = reads;
 
-        let start_revision = match step {
-            Step::List(position) => {
-                return Ok(Input::Page(
-                    client.page(prefix, range, position, page_limit).await?,
-                ));
+        let (start_revision, selection) = match step {
+            Step::List {
+                position,
+                selection,
+            } => {
+                let listed = selection
+                    .as_deref()
+                    .map_or(Listed::Everything, Listed::WithPods);
+                let page = client.page(prefix, range, position, listed, page_limit);
+                return Ok(Input::Page(page.await?));
             }
-            Step::Watch { from } => from,
+            Step::Extend { position, pods } => {
+                let listed = Listed::OnlyPods(&pods);
+                let position = position.within(range);
+                let page = client.page(prefix, range, Some(position), listed, page_limit);
+                return Ok(Input::Page(page.await?));
+            }
+            Step::Watch { from, selection } => (from, selection),
         };
 
-        let open_watch = match watch {
-            Some(open_watch) => open_watch,
-            None => watch.insert(
-                Watch::open(
-                    client.requests(),
-                    prefix,
-                    range,
-                    start_revision,
-                    *progress_interval,
-                )
-                .await?,
-            ),
+        let open_watch = if let Some(open_watch) = watch {
+            open_watch
+        } else {
+            let mut new_watch = Watch::open(
+                client.requests(),
+                prefix,
+                range,
+                start_revision,
+                selection,
+                *progress_interval,
+            )
+            .await?;
+            if *needs_progress {
+                new_watch.request_progress().await;
+            }
+            watch.insert(new_watch)
         };
 
         match open_watch.next(client.requests(), catch_up_timeout).await {
@@ -257,6 +333,34 @@ impl Source {
             input => input,
         }
     }
+}
+
+impl SelectionSource {
+    /// Returns the latest selection, if the feed can switch to it now.
+    fn wanted_now(&mut self, state: &FeedState) -> Option<Arc<PodSelection>> {
+        let is_rested = Instant::now() >= self.not_before;
+        let can_switch = state.is_before_listing() || (state.can_pause_watch() && is_rested);
+
+        can_switch.then(|| Arc::clone(&self.wanted.borrow_and_update()))
+    }
+
+    /// Records that the store has worked on a page of added pods since `started`.
+    fn note_listing(&mut self, started: Instant) {
+        let now = Instant::now();
+        let pause = (now - started) * (PAUSE_FACTOR + 1);
+        self.not_before = (self.not_before.max(started) + pause).min(now + MAX_PAUSE);
+    }
+}
+
+/// Waits until the receiver of a feed wants another selection, and may have it.
+async fn changed(source: Option<&mut SelectionSource>) {
+    if let Some(source) = source {
+        sleep_until(source.not_before).await;
+        if source.wanted.changed().await.is_ok() {
+            return;
+        }
+    }
+    pending::<()>().await;
 }
 
 /// Queues key events for the receiver, and adds their size to `queued_bytes`. Once that exceeds

@@ -21,6 +21,7 @@ mod call;
 mod client;
 mod connection;
 mod error;
+mod extended_api;
 mod feed;
 mod fence;
 mod key_range;

@@ -1,7 +1,9 @@
 //! Pages of a key listing. They are validated, because stores of other clusters are not trusted.
 
 use etcd_client::proto::{PbKeyValue, PbRangeResponse};
+use landbridge_kvstore_schema::PodSelection;
 
+use crate::extended_api::RangeRequest;
 use crate::key_range::KeyRange;
 use crate::key_value::{Header, KeyValue};
 
@@ -47,6 +49,49 @@ pub(crate) struct Position {
     pub(crate) revision: i64,
 }
 
+impl Position {
+    /// Moves a position that is before `range` to its start.
+    pub(crate) fn within(self, range: &KeyRange) -> Self {
+        Self {
+            start: self.start.max(range.start.clone()),
+            ..self
+        }
+    }
+}
+
+/// Which records of a range a listing asks for. A store that is not
+/// [selective](Page::is_selective) returns all of them.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Listed<'a> {
+    Everything,
+    /// The selected pods, and all records that are not optional.
+    WithPods(&'a PodSelection),
+    OnlyPods(&'a PodSelection),
+}
+
+impl Listed<'_> {
+    /// Returns the request for the page at `position`, or for the first page. It has no limit yet.
+    pub(crate) fn request(self, range: &KeyRange, position: Option<Position>) -> RangeRequest {
+        let (key, revision) = match position {
+            Some(Position { start, revision }) => (start, revision),
+            None => (range.start.clone(), 0),
+        };
+        let pod_selection = match self {
+            Self::Everything => Vec::new(),
+            Self::WithPods(selection) | Self::OnlyPods(selection) => selection.encode(),
+        };
+
+        RangeRequest {
+            key,
+            range_end: range.end.clone(),
+            limit: 0,
+            revision,
+            pod_selection,
+            only_selected_pods: matches!(self, Self::OnlyPods(_)),
+        }
+    }
+}
+
 /// One page of a paginated listing of store keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Page {
@@ -57,6 +102,8 @@ pub(crate) struct Page {
     pub(crate) skipped: Vec<Vec<u8>>,
     /// The start key of the next page, or `None` if this is the last page of the listing.
     pub(crate) next: Option<Vec<u8>>,
+    /// Whether the store has applied a pod selection. Even then, the last key may be unselected.
+    pub(crate) is_selective: bool,
 }
 
 impl Page {
@@ -95,6 +142,7 @@ impl Page {
             key_values,
             skipped,
             next,
+            is_selective: false,
         })
     }
 }

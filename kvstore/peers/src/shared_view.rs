@@ -223,7 +223,10 @@ impl<'a> Reader<'a> {
                 return Some(self.end(SHORTEST_PAUSE));
             }
             FeedEvent::TooManyKeys { .. } => return Some(self.end(RELIST_INTERVAL)),
-            FeedEvent::Progress { .. } | FeedEvent::Relisting | FeedEvent::Interrupted { .. } => {}
+            FeedEvent::Progress { .. }
+            | FeedEvent::Selected(_)
+            | FeedEvent::Relisting
+            | FeedEvent::Interrupted { .. } => {}
         }
         None
     }

@@ -6,6 +6,8 @@
 //! start ► Listing ── last page: deletes, Synced ──► Watching ── changes, progress ──► events
 //!            ▲  └─ the member only lags behind ────►   │
 //!            └── revision decreased ───────────────────┘
+//!
+//! Watching ── another selection ──► Extending ── last page: Selected, deletes ──► Watching
 //! ```
 //!
 //! Invariants:
@@ -15,8 +17,14 @@
 //! - Revisions are only compared within one history. A store has a new history if its cluster ID changes or
 //!   its revision decreases.
 
+use std::num::NonZeroU32;
+use std::sync::Arc;
+
+use landbridge_kvstore_schema::{NumericIdentity, OptionalPod, PEER_IP_PREFIX, PodSelection};
+
 use super::FeedEvent;
 use super::key_map::KeyMap;
+use super::selection::Selections;
 use crate::error::ClientError;
 use crate::key_value::{Header, KeyValue};
 use crate::page::{Page, Position};
@@ -64,10 +72,29 @@ pub(crate) enum Input {
 /// The next request that the list-and-watch task sends to the store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Read the listing page with the given start key and revision, or the first page if `None`.
-    List(Option<Position>),
+    /// Read a page of the complete listing.
+    List {
+        /// The start key and revision of the page, or `None` for the first page.
+        position: Option<Position>,
+        selection: Option<Arc<PodSelection>>,
+    },
+    /// Read a page of the pods that a new selection adds.
+    Extend {
+        position: Position,
+        pods: Arc<PodSelection>,
+    },
     /// Watch for key changes, starting at revision `from`.
-    Watch { from: i64 },
+    Watch {
+        from: i64,
+        selection: Arc<PodSelection>,
+    },
+}
+
+impl Step {
+    /// Whether this step can continue a watch that was opened with `watched`.
+    pub(crate) fn can_use(&self, watched: &Arc<PodSelection>) -> bool {
+        matches!(self, Self::Watch { selection, .. } if Arc::ptr_eq(selection, watched))
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -80,6 +107,11 @@ enum Phase {
         /// that a store member was only lagging behind.
         in_doubt: bool,
     },
+    /// Listing the pods that a new selection adds, at the revision that the watch has reached.
+    Extending {
+        pods: Arc<PodSelection>,
+        next_key: Vec<u8>,
+    },
     Watching,
 }
 
@@ -89,7 +121,23 @@ struct Delivered {
     /// The mod revision of the delivered value, or 0 if the store has been replaced since.
     mod_revision: i64,
     /// The sequence number of the most recent key listing that contained this key.
-    list: u64,
+    list: u32,
+    /// The identity of the pod, if the key is an optional record.
+    optional_pod: Option<NonZeroU32>,
+}
+
+impl Delivered {
+    fn new(record: &KeyValue, list: u32) -> Self {
+        Self {
+            mod_revision: record.mod_revision,
+            list,
+            optional_pod: optional_pod(record).and_then(|pod| NonZeroU32::new(pod.identity.0)),
+        }
+    }
+}
+
+fn optional_pod(record: &KeyValue) -> Option<OptionalPod<'_>> {
+    OptionalPod::of_record(record.key.as_bytes(), &record.value)
 }
 
 /// Tracks which keys and revisions a list-and-watch task has delivered, and what it reads next.
@@ -97,6 +145,7 @@ struct Delivered {
 pub(crate) struct FeedState {
     phase: Phase,
     delivered: KeyMap<Delivered>,
+    selections: Selections,
     /// The event stream ends if the number of watched keys exceeds this limit.
     max_keys: usize,
     cluster_id: Option<u64>,
@@ -105,7 +154,9 @@ pub(crate) struct FeedState {
     /// The highest revision that the store has reported.
     highest: i64,
     /// The number of key listings started so far, which also identifies the current listing.
-    lists: u64,
+    lists: u32,
+    /// Whether the watch has not reported progress since added pods were listed.
+    is_catching_up: bool,
     interrupted: bool,
     failures: u32,
 }
@@ -118,11 +169,13 @@ impl FeedState {
                 in_doubt: false,
             },
             delivered: KeyMap::new(),
+            selections: Selections::new(),
             max_keys,
             cluster_id: None,
             reached: 0,
             highest: 0,
             lists: 0,
+            is_catching_up: false,
             interrupted: false,
             failures: 0,
         }
@@ -131,11 +184,79 @@ impl FeedState {
     /// Returns the next request to send to the store.
     pub(crate) fn step(&self) -> Step {
         match &self.phase {
-            Phase::Listing { next_page, .. } => Step::List(next_page.clone()),
+            Phase::Listing { next_page, .. } => Step::List {
+                position: next_page.clone(),
+                // The first page decides whether the listing is selective. Later pages may come
+                // from a member with another version.
+                selection: match next_page {
+                    None => self.selections.wanted().cloned(),
+                    Some(_) => self.selections.target().cloned(),
+                },
+            },
+            Phase::Extending { pods, next_key } => Step::Extend {
+                position: Position {
+                    start: next_key.clone(),
+                    revision: self.reached,
+                },
+                pods: Arc::clone(pods),
+            },
             Phase::Watching => Step::Watch {
                 from: self.reached + 1,
+                selection: Arc::clone(self.selections.watched()),
             },
         }
+    }
+
+    pub(crate) const fn is_listing(&self) -> bool {
+        matches!(self.phase, Phase::Listing { .. })
+    }
+
+    /// Whether a listing is about to start. All its pages need the same selection.
+    pub(crate) const fn is_before_listing(&self) -> bool {
+        matches!(
+            self.phase,
+            Phase::Listing {
+                next_page: None,
+                ..
+            }
+        )
+    }
+
+    /// Whether the feed is watching, and has caught up since the selection last changed.
+    ///
+    /// A receiver that keeps changing its selection would otherwise get no changes from the store.
+    pub(crate) const fn can_pause_watch(&self) -> bool {
+        matches!(self.phase, Phase::Watching) && !self.is_catching_up
+    }
+
+    /// Whether the watch has to report as soon as it has caught up.
+    pub(crate) const fn is_catching_up(&self) -> bool {
+        self.is_catching_up
+    }
+
+    /// Sets the pods that the receiver wants, and returns the events for the receiver. Does nothing
+    /// if it passes the same `Arc` again.
+    ///
+    /// Call this only if [`Self::is_before_listing`] or [`Self::can_pause_watch`].
+    pub(crate) fn select(&mut self, selection: Arc<PodSelection>) -> Vec<FeedEvent> {
+        self.selections.want(selection);
+        if self.is_listing() {
+            return Vec::new();
+        }
+
+        if let Some(pods) = self.selections.missing() {
+            self.phase = Phase::Extending {
+                pods: Arc::new(pods),
+                next_key: PEER_IP_PREFIX.into(),
+            };
+        }
+
+        // The confirmation would end the interruption from the receiver's point of view.
+        if self.interrupted {
+            return Vec::new();
+        }
+        let announced = self.selections.announce_without_listing();
+        announced.map(FeedEvent::Selected).into_iter().collect()
     }
 
     /// Returns the number of consecutive failures, which determines the backoff.
@@ -159,7 +280,8 @@ impl FeedState {
     /// receiver. The caller enforces the key limit.
     fn process(&mut self, input: Input) -> Vec<FeedEvent> {
         match input {
-            Input::Page(page) => self.page(page),
+            Input::Page(page) if self.is_listing() => self.page(page),
+            Input::Page(page) => self.page_of_added_pods(page),
             Input::Watching(header) => {
                 self.check_history(header);
                 Vec::new()
@@ -239,6 +361,7 @@ impl FeedState {
                     events.push(FeedEvent::Relisting);
                 }
                 self.begin_listing(page.header);
+                self.selections.set_supported(page.is_selective);
                 page.header.revision
             }
         };
@@ -255,18 +378,65 @@ impl FeedState {
         events
     }
 
+    /// Processes one page of the pods that a new selection adds. After the last page, deletes the
+    /// pods that are no longer selected and switches to watching.
+    fn page_of_added_pods(&mut self, page: Page) -> Vec<FeedEvent> {
+        if !self.is_same_history(page.header) {
+            self.failures = self.failures.saturating_add(1);
+            self.relist();
+            return Vec::new();
+        }
+
+        let mut events = self.upserts(page.key_values);
+        if let Some(key) = page.next
+            && let Phase::Extending { next_key, .. } = &mut self.phase
+        {
+            *next_key = key;
+            return events;
+        }
+
+        self.phase = Phase::Watching;
+        self.is_catching_up = true;
+        self.interrupted = false;
+        if self.selections.is_shrinking() {
+            events.extend(self.selections.replace().map(FeedEvent::Selected));
+            events.extend(self.delete_unselected_pods());
+        } else {
+            events.extend(self.selections.extend().map(FeedEvent::Selected));
+        }
+        events
+    }
+
+    fn delete_unselected_pods(&mut self) -> Vec<FeedEvent> {
+        let is_unselected = |(key, delivered): &(String, Delivered)| {
+            let identity = delivered.optional_pod.map(|id| NumericIdentity(id.get()));
+            let pod = identity.and_then(|identity| OptionalPod::of_key(key, identity));
+            pod.is_some_and(|pod| !self.selections.is_listed(pod))
+        };
+        let unselected: Vec<_> = self.delivered.iter().filter(is_unselected).collect();
+
+        let revision = self.reached;
+        let deletions = unselected.into_iter().map(|(key, _)| {
+            self.delivered.remove(&key);
+            FeedEvent::Delete { key, revision }
+        });
+        deletions.collect()
+    }
+
     /// Records the start of a key listing, given the response header of its first page.
     fn begin_listing(&mut self, header: Header) {
         if !self.is_same_history(header) {
             self.start_new_history(header.cluster_id);
         }
-        self.lists += 1;
+        self.lists = self.lists.checked_add(1).unwrap_or(1);
         self.highest = self.highest.max(header.revision);
     }
 
     /// Completes a key listing and switches to watching. Appends a deletion to `events` for every
     /// delivered key that the listing did not contain, followed by [`FeedEvent::Synced`].
     fn finish_listing(&mut self, revision: i64, events: &mut Vec<FeedEvent>) {
+        events.extend(self.selections.replace().map(FeedEvent::Selected));
+
         let deleted_keys: Vec<_> = self
             .delivered
             .iter()
@@ -296,12 +466,11 @@ impl FeedState {
     /// Returns an upsert event for each listed key that the receiver lacks or has in another
     /// version, and records that the receiver now has these keys.
     fn upserts(&mut self, key_values: Vec<KeyValue>) -> Vec<FeedEvent> {
-        let list = self.lists;
-        let changed = key_values.into_iter().filter(|kv| {
-            let current = Delivered {
-                mod_revision: kv.mod_revision,
-                list,
-            };
+        let selected = key_values
+            .into_iter()
+            .filter(|kv| optional_pod(kv).is_none_or(|pod| self.selections.is_listed(pod)));
+        let changed = selected.filter(|kv| {
+            let current = Delivered::new(kv, self.lists);
             let previous = self.delivered.insert(&kv.key, current);
             previous.is_none_or(|previous| previous.mod_revision != current.mod_revision)
         });
@@ -313,28 +482,26 @@ impl FeedState {
     fn changes(&mut self, changes: Vec<Change>) -> Vec<FeedEvent> {
         let mut events = Vec::new();
         let reached = self.reached;
+        let watched = Arc::clone(self.selections.watched());
+
         // Skip the changes that a store repeats when a watch resumes. Applying them again could
         // restore deleted keys.
         for change in changes
             .into_iter()
             .filter(|change| change.revision() > reached)
         {
-            self.reached = self.reached.max(change.revision());
-            match change {
-                Change::Put(key_value) => {
-                    let delivered = Delivered {
-                        mod_revision: key_value.mod_revision,
-                        list: self.lists,
-                    };
-                    self.delivered.insert(&key_value.key, delivered);
-                    events.push(FeedEvent::Upsert(key_value));
-                }
-                Change::Delete { key, revision } => {
-                    if self.delivered.remove(&key).is_some() {
-                        events.push(FeedEvent::Delete { key, revision });
-                    }
-                }
+            // If the watched pods have changed, this watch may have left out changes of the later
+            // revisions. The next watch delivers these revisions again.
+            let is_outdated = !Arc::ptr_eq(&watched, self.selections.watched());
+            if is_outdated && change.revision() > self.reached {
+                break;
             }
+
+            self.reached = self.reached.max(change.revision());
+            events.extend(match change {
+                Change::Put(record) => self.put(record),
+                Change::Delete { key, revision } => self.delete(key, revision),
+            });
         }
 
         // Take the highest known store revision from the changes themselves. The revision in a
@@ -344,6 +511,32 @@ impl FeedState {
         events
     }
 
+    /// Returns the event for a put that the watch has reported. The put is a deletion for the
+    /// receiver if it takes a pod out of the selection.
+    fn put(&mut self, record: KeyValue) -> Option<FeedEvent> {
+        let previous = self
+            .delivered
+            .insert(&record.key, Delivered::new(&record, self.lists));
+
+        let pod = optional_pod(&record);
+        let Some(unselected) = pod.filter(|pod| !self.selections.watched().includes(*pod)) else {
+            return Some(FeedEvent::Upsert(record));
+        };
+
+        let is_relabelled = previous.is_some_and(|previous| previous.optional_pod.is_some());
+        if is_relabelled && self.selections.follow_relabelled(unselected) {
+            return Some(FeedEvent::Upsert(record));
+        }
+
+        let deletion = self.delete(record.key, record.mod_revision);
+        deletion.filter(|_| previous.is_some())
+    }
+
+    fn delete(&mut self, key: String, revision: i64) -> Option<FeedEvent> {
+        self.delivered.remove(&key)?;
+        Some(FeedEvent::Delete { key, revision })
+    }
+
     fn progress(&mut self, header: Header, requested: bool) -> Vec<FeedEvent> {
         if !self.check_history(header) {
             return Vec::new();
@@ -351,8 +544,13 @@ impl FeedState {
 
         self.failures = 0;
         self.interrupted = false;
+        self.is_catching_up = false;
         self.highest = header.revision;
-        if !requested {
+
+        // Unlike an old etcd, a store that applies selections answers a progress request only after
+        // all events. A watch with few events has to advance, because added pods cannot be listed
+        // at a revision that has been compacted.
+        if !requested || self.selections.is_supported() {
             self.reached = self.reached.max(header.revision);
         }
         vec![FeedEvent::Progress {

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use landbridge_kvstore_schema::PodSelection;
 use proptest::prelude::*;
 use tonic::Status;
 
@@ -98,6 +99,7 @@ impl Store {
         let more = rest.next().is_some();
         let next = more.then(|| [key_values[PAGE_KEYS - 1].key.as_bytes(), &[0]].concat());
         Input::Page(Page {
+            is_selective: false,
             header,
             key_values,
             skipped: Vec::new(),
@@ -207,6 +209,7 @@ impl World {
                     );
                 }
                 FeedEvent::Relisting => self.is_relisting = true,
+                FeedEvent::Selected(_) => unreachable!("the feed has no selection"),
                 FeedEvent::Synced { revision } => {
                     let was_announced = std::mem::take(&mut self.is_relisting);
                     assert!(was_announced || self.lists == 0, "a relist is announced");
@@ -235,7 +238,7 @@ impl World {
                 }
             }
         }
-        if matches!(self.feed.step(), Step::List(_)) {
+        if self.feed.is_listing() {
             self.watch = None;
         }
     }
@@ -243,8 +246,9 @@ impl World {
     /// Takes one step, like the task of a feed. Returns whether there was anything to do.
     fn step(&mut self, batch: usize) -> bool {
         match (self.feed.step(), self.watch) {
-            (Step::List(position), _) => self.take(self.store.page(position)),
-            (Step::Watch { from }, None) => {
+            (Step::Extend { .. }, _) => unreachable!("the feed selects everything"),
+            (Step::List { position, .. }, _) => self.take(self.store.page(position)),
+            (Step::Watch { from, .. }, None) => {
                 let from = usize::try_from(from).unwrap();
                 self.watch = Some(from);
                 self.take(Input::Watching(self.store.header(self.visible())));
@@ -435,7 +439,7 @@ fn lagging_member_needs_no_list() {
 #[test]
 fn requested_progress_does_not_move_the_resume_revision() {
     let mut world = synced([put(1)]);
-    let Step::Watch { from } = world.feed.step() else {
+    let Step::Watch { from, .. } = world.feed.step() else {
         panic!("not watching")
     };
     let header = Header {
@@ -446,12 +450,12 @@ fn requested_progress_does_not_move_the_resume_revision() {
         header,
         requested: true,
     });
-    assert_eq!(world.feed.step(), Step::Watch { from });
+    assert_eq!(world.feed.step(), watch_from(from));
     world.feed.handle(Input::Progress {
         header,
         requested: false,
     });
-    assert_eq!(world.feed.step(), Step::Watch { from: 101 });
+    assert_eq!(world.feed.step(), watch_from(101));
 }
 
 #[test]
@@ -504,6 +508,7 @@ fn a_feed_ends_when_it_has_too_many_keys() {
             .collect();
         let next = next.map(|key| key.as_bytes().to_vec());
         Input::Page(Page {
+            is_selective: false,
             header: store.header(2),
             key_values,
             next,
@@ -532,4 +537,35 @@ fn a_feed_ends_when_it_has_too_many_keys() {
         watched(5)[..],
         [FeedEvent::TooManyKeys { limit: 3 }]
     ));
+}
+
+fn watch_from(from: i64) -> Step {
+    Step::Watch {
+        from,
+        selection: Arc::new(PodSelection::Everything),
+    }
+}
+
+#[test]
+fn a_listing_that_began_on_a_member_without_selections_asks_for_all_pods() {
+    for is_selective in [false, true] {
+        let mut feed = FeedState::new(usize::MAX);
+        feed.select(Arc::default());
+
+        feed.handle(Input::Page(Page {
+            header: Header {
+                cluster_id: 1,
+                revision: 1,
+            },
+            key_values: Vec::new(),
+            skipped: Vec::new(),
+            next: Some(b"k/b".to_vec()),
+            is_selective,
+        }));
+
+        let Step::List { selection, .. } = feed.step() else {
+            panic!("the listing has another page");
+        };
+        assert_eq!(selection.is_some(), is_selective);
+    }
 }

@@ -3,7 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use etcd_client::{WatchOptions, WatchRequestSender, WatchResponse, WatchResponseStream};
+use etcd_client::proto::PbWatchResponse;
+use landbridge_kvstore_schema::PodSelection;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
@@ -12,6 +13,7 @@ use super::wire;
 use crate::call::Call;
 use crate::connection::Connection;
 use crate::error::ClientError;
+use crate::extended_api::WatchStream;
 use crate::key_range::KeyRange;
 use crate::request::Requests;
 
@@ -48,11 +50,11 @@ impl CatchUpTimeout {
 
 /// A running watch. Dropping it also cancels it at the store.
 pub(crate) struct Watch {
-    requests: WatchRequestSender,
-    responses: WatchResponseStream,
+    stream: WatchStream,
     connection: Arc<Connection>,
     prefix: String,
     range: KeyRange,
+    pub(crate) selection: Arc<PodSelection>,
     /// Whether the watch has received a progress notification.
     has_caught_up: bool,
     /// How long the watch may be idle before it requests a progress notification. A shorter delay
@@ -71,38 +73,36 @@ impl Watch {
         prefix: &str,
         range: &KeyRange,
         from: i64,
+        selection: Arc<PodSelection>,
         progress_interval: Duration,
     ) -> Result<Self, ClientError> {
         // Start the watch one revision early, because revision `from` may not exist yet. Our store
         // and newer etcd versions ignore progress requests for a watch that starts at a future
         // revision, so a watch on an idle store would time out.
-        let options = WatchOptions::new()
-            .with_range(range.end.clone())
-            .with_start_revision((from - 1).max(1))
-            .with_progress_notify();
+        let start_revision = (from - 1).max(1);
         let send = |connection: Arc<Connection>| {
-            let mut watch = connection.watch.clone();
-            let options = options.clone();
-            async move {
-                Ok(watch
-                    .watch(range.start.clone(), Some(options))
-                    .await?
-                    .split())
-            }
+            let api = connection.extended.clone();
+            let watch = api.watch(range, start_revision, &selection);
+            async move { Ok(watch.await?) }
         };
 
         let deadline = Instant::now() + requests.timeout;
-        let ((request_sender, responses), connection) =
-            requests.once(OPERATION, prefix, deadline, send).await?;
+        let (stream, connection) = requests.once(OPERATION, prefix, deadline, send).await?;
         Ok(Self {
-            requests: request_sender,
-            responses,
+            stream,
             connection,
             prefix: prefix.to_owned(),
             range: range.clone(),
+            selection,
             has_caught_up: false,
             progress_interval,
         })
+    }
+
+    /// Asks the store to report as soon as this watch has caught up.
+    pub(crate) async fn request_progress(&mut self) {
+        // If this fails, `next` repeats the request or finds that the stream has ended.
+        let _ = timeout(PROGRESS_REQUEST_INTERVAL, self.stream.request_progress()).await;
     }
 
     /// Waits for the next watch message and decodes it. Any error ends the watch.
@@ -124,7 +124,7 @@ impl Watch {
         let abandoned = self.connection.abandoned.clone();
         let response = self.response(&call, catch_up_timeout.0);
         let input = match abandoned.run_until_cancelled(response).await {
-            Some(Ok(response)) => wire::decode(response.0, &self.range, &call),
+            Some(Ok(response)) => wire::decode(response, &self.range, &call),
             Some(Err(error)) => Err(error),
             None => Err(ClientError::Disconnected {
                 call,
@@ -163,7 +163,7 @@ impl Watch {
         &mut self,
         call: &Call,
         max_silence: Duration,
-    ) -> Result<WatchResponse, ClientError> {
+    ) -> Result<PbWatchResponse, ClientError> {
         let mut first_progress_request = None;
         loop {
             let quiet_time = if first_progress_request.is_some() {
@@ -173,7 +173,7 @@ impl Watch {
             } else {
                 FIRST_PROGRESS_REQUEST
             };
-            match timeout(quiet_time, self.responses.message()).await {
+            match timeout(quiet_time, self.stream.message()).await {
                 Ok(Ok(Some(response))) => return Ok(response),
                 Ok(Ok(None)) => {
                     let source = Arc::new(Status::unavailable("the store ended the stream"));
@@ -182,7 +182,9 @@ impl Watch {
                         source,
                     });
                 }
-                Ok(Err(error)) => return Err(ClientError::from_library(call.clone(), error)),
+                Ok(Err(status)) => {
+                    return Err(ClientError::from_library(call.clone(), status.into()));
+                }
                 // No message arrived in time, so ask the store for a progress notification.
                 Err(_) => {}
             }
@@ -193,8 +195,8 @@ impl Watch {
             // Sending blocks if the store does not read the stream, so limit the wait and treat a
             // timeout as continued silence.
             let send_result =
-                timeout(PROGRESS_REQUEST_INTERVAL, self.requests.request_progress()).await;
-            let send_failed = matches!(send_result, Ok(Err(_)));
+                timeout(PROGRESS_REQUEST_INTERVAL, self.stream.request_progress()).await;
+            let send_failed = send_result == Ok(false);
             if silent_for >= max_silence || send_failed {
                 return Err(ClientError::TimedOut {
                     call: call.clone(),

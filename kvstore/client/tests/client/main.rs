@@ -32,6 +32,7 @@ mod feed;
 mod lease;
 mod proxy;
 mod requests;
+mod selection;
 mod store;
 mod tls;
 mod view;

@@ -1,9 +1,11 @@
 //! A receiver that applies the events of a feed.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_kvstore_client::{Feed, FeedEvent, KeyValue};
+use landbridge_kvstore_schema::PodSelection;
 use tokio::time::timeout;
 
 /// The current keys, and a log of the events.
@@ -16,6 +18,7 @@ pub(crate) struct View {
     pub(crate) synced: u32,
     pub(crate) interrupted: u32,
     pub(crate) progress: i64,
+    pub(crate) selected: Option<Arc<PodSelection>>,
 }
 
 impl View {
@@ -29,6 +32,7 @@ impl View {
             synced: 0,
             interrupted: 0,
             progress: 0,
+            selected: None,
         }
     }
 
@@ -51,6 +55,7 @@ impl View {
                     self.deletes.push(key);
                 }
                 FeedEvent::Relisting => {}
+                FeedEvent::Selected(selection) => self.selected = Some(selection),
                 FeedEvent::Synced { .. } => self.synced += 1,
                 FeedEvent::Progress { revision } => self.progress = revision,
                 FeedEvent::Interrupted { .. } => self.interrupted += 1,
