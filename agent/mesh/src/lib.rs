@@ -69,9 +69,9 @@ pub use mesh::PolicyFinding;
 pub use mesh::{
     AddressName, Arrival, ChangedVerdict, ClusterPart, Departure, Destination, Effect, Fences,
     FirstPacket, HostSettings, LiveMaps, Mesh, MeshSettings, MissingPeer, MissingRule, NextHop,
-    NodeChange, Obstacle, OtherCni, Part, Pass, PassScope, Preview, Question, ReturnProbe,
-    SeenConnection, SeenEndpoint, Sender, ServiceAddressError, Step, StepKind, UnknownPart,
-    WantedCertificates, Way,
+    NodeChange, Obstacle, OtherCni, Part, Pass, PassScope, PodRecords, Preview, Question,
+    ReturnProbe, SeenConnection, SeenEndpoint, Sender, ServiceAddressError, Step, StepKind,
+    UnknownPart, WantedCertificates, Way,
 };
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};

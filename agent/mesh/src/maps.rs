@@ -22,6 +22,9 @@ use landbridge_bpf_maps::{
     IpcacheEntry, KeyForms, NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey, PolicySet,
     ServiceKey, ServiceSettings, SourceKey, identity,
 };
+use landbridge_kvstore_schema::IpPrefix;
+
+use crate::address_ranges::{cidr_key, shortened};
 
 use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
 use landbridge_kvstore_schema::Protocol;
@@ -138,6 +141,16 @@ struct UnusedRules<'a> {
 }
 
 impl MapContents {
+    /// Returns the entry that the datapath uses for a pod without an ipcache entry of its own, or
+    /// `None` if `address` is not in the pod CIDR of another node.
+    pub(crate) fn unknown_pod_at(&self, address: Address) -> Option<&IpcacheEntry> {
+        let key = cidr_key(IpPrefix::host(address.into()));
+        let mut lengths = (0..=key.prefix_len).rev();
+
+        let entry = lengths.find_map(|len| self.cidrs.get(&shortened(key, len)))?;
+        (entry.node != NodeNumber::NONE).then_some(entry)
+    }
+
     /// Returns the BPF map writes that turn `actual` into `self`, in an order that is safe to apply.
     ///
     /// Pass `deletions: false` while store records may still be missing, to keep the entries that

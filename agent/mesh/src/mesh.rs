@@ -13,6 +13,7 @@ mod forwarding;
 mod hosts;
 mod other_cni;
 mod pass;
+mod pod_interest;
 mod proxied_services;
 mod service_address;
 mod settings;
@@ -65,6 +66,7 @@ use hosts::Hosts;
 pub use other_cni::OtherCni;
 use other_cni::UnmanagedPods;
 use pass::LastPass;
+use pod_interest::PodInterest;
 
 use crate::names::{LocalEndpoint, LocalNode};
 pub use explain::trace::{
@@ -73,7 +75,7 @@ pub use explain::trace::{
 };
 pub use pass::{NodeChange, Pass, PassScope};
 pub use service_address::ServiceAddressError;
-pub use settings::MeshSettings;
+pub use settings::{MeshSettings, PodRecords};
 
 /// Collects the records of all clusters and computes the map contents of this node.
 #[derive(Clone, Debug)]
@@ -86,6 +88,8 @@ pub struct Mesh {
 
     /// The network policies and the rule sets that result from them.
     policies: Policies,
+    /// Which pods of other clusters this node reads.
+    pod_interest: PodInterest,
     /// The map entries of the host firewall.
     hosts: Hosts,
     /// The encryption modes of all clusters.
@@ -255,6 +259,7 @@ impl Mesh {
             },
             caches: Caches::default(),
             policies,
+            pod_interest: PodInterest::default(),
             hosts: Hosts::new(actual),
             encryption: Encryption::new(
                 local.cluster.clone(),
@@ -618,6 +623,11 @@ impl Mesh {
         self.other_nodes(&self.current_topology())
             .cloned()
             .collect()
+    }
+
+    /// Whether `cluster` is connected to this cluster.
+    pub fn is_peer(&self, cluster: &ClusterName) -> bool {
+        self.records.peers.contains_key(cluster)
     }
 
     /// Returns a predicate that is true for node addresses and for addresses in a node's pod CIDRs.

@@ -43,6 +43,7 @@ mod merger;
 mod name;
 mod named_ports;
 mod nearest_rule;
+mod needed_pods;
 mod peer_addresses;
 mod port_range;
 mod proxy_rules;
@@ -78,6 +79,7 @@ pub use name::PolicyName;
 pub(crate) use named_ports::Subject;
 pub use nearest_rule::NearestRule;
 pub(crate) use nearest_rule::{is_of_namespace, port_text};
+pub(crate) use needed_pods::NeededPods;
 pub use proxy_rules::{
     Allowed, NameSelector, ProxiedPod, ProxyRuleSet, ProxyRules, RuleList, TrustDomain,
 };
@@ -198,6 +200,8 @@ pub(crate) struct PolicyContext<'a> {
     pub(crate) records: &'a Records,
     /// The node, identity, IP and service records of each remote cluster.
     pub(crate) peers: BTreeMap<&'a ClusterName, &'a Records>,
+    /// The remote clusters of which the node may lack pods, because it has not read them all.
+    pub(crate) partly_read: BTreeSet<&'a ClusterName>,
     pub(crate) topology: &'a Topology,
     /// The backend addresses of each service that a policy rule [refers to](Policies::refer_to).
     pub(crate) backends: BTreeMap<&'a NamespacedName, BTreeSet<IpAddr>>,
@@ -479,6 +483,11 @@ impl Policies {
         self.records.insert(name.clone(), policy);
         self.resolved.remove(&name);
         self.changed.insert(name);
+    }
+
+    /// Forgets the resolved rules, because the clusters that are read completely have changed.
+    pub(crate) fn clear_resolved_rules(&mut self) {
+        self.resolved.clear();
     }
 
     /// Clears all caches that are derived from cluster records.
@@ -815,13 +824,7 @@ impl Policies {
             let Some(labels) = *labels else {
                 continue;
             };
-            let selects = |selector: &Selector| {
-                if subject.is_host() {
-                    selector.selects_node(&subject.labels)
-                } else {
-                    selector::selects_pod(selector, labels, &subject.labels)
-                }
-            };
+            let selects = |selector: &Selector| subject.is_selected_by(selector, labels);
 
             let reusable_selection = previous_selection
                 .remove(subject)
@@ -975,6 +978,17 @@ fn denied_clusters<'a, 'k>(
         .all_records()
         .filter(|(_, records)| is_denied(records))
         .collect()
+}
+
+impl Subject {
+    /// Whether a policy with this subject selector applies. `labels` are those of the identity.
+    fn is_selected_by(&self, selector: &Selector, labels: &Labels) -> bool {
+        if self.is_host() {
+            selector.selects_node(&self.labels)
+        } else {
+            selector::selects_pod(selector, labels, &self.labels)
+        }
+    }
 }
 
 impl ResolvedPolicy {

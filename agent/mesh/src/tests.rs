@@ -21,6 +21,7 @@ mod named_ports;
 mod nodes_and_pods;
 mod other_cni;
 mod outliers;
+mod pod_interest;
 mod policy;
 mod policy_budget;
 mod policy_explanation;

@@ -7,7 +7,7 @@ use landbridge_kvstore_schema::{
     Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, Epoch, GatewayLease,
     IpOrPrefix, KeyError, Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod,
     LocalService, NamespacedName, NumericIdentity, ObjectName, RecordName, RetiredKeys, RoutingKey,
-    ServiceCidrs, TrustBundle, cluster_of_config_key,
+    ServiceCidrs, TrustBundle, cluster_of_config_key, cluster_of_lost_cache_key,
 };
 
 use super::hosts::KUBERNETES_API;
@@ -150,6 +150,10 @@ impl Mesh {
         if let Some(peer) = Epoch::peer_of(key) {
             return self.epochs.apply_copy(peer, key, value);
         }
+        if let Some(peer) = cluster_of_lost_cache_key(key) {
+            self.set_cache_lost(peer, value.is_some());
+            return Ok(());
+        }
 
         // Extract the cluster name from the key `cilium/cache/<kind>/v1/<cluster>/…`.
         let Some(cluster) = key.split('/').nth(4) else {
@@ -172,6 +176,9 @@ impl Mesh {
         let old_backend_node = self.backend_node(&cluster, &name);
         let was_in_rules = self.is_in_rules(&cluster, &name);
         let applied = self.peer(&cluster).records.apply(name.clone(), value);
+        if let RecordName::Identity(identity) = &name {
+            self.note_peer_identity(&cluster, *identity);
+        }
         if let RecordName::Ip(ip) = &name {
             self.caches.block_users.update(
                 &cluster,
@@ -321,9 +328,7 @@ impl Mesh {
                 self.apply_service(&object_in_key(key, namespace, name)?, key, value)
             }
             ["policies", namespace, name] => {
-                let name = object_in_key(key, namespace, name)?;
-                self.note_policies();
-                Ok(self.policies.apply(name, key, value)?)
+                self.apply_policy(object_in_key(key, namespace, name)?, key, value)
             }
             _ => Ok(()),
         }

@@ -128,6 +128,7 @@ impl Mesh {
         self.changes = Some(Changes::default());
         self.has_old_problems = false;
         self.policies.clear_caches();
+        self.pod_interest.clear_caches();
 
         let topology = self.topology();
         let nodes = self.number_nodes(&topology);
@@ -179,12 +180,17 @@ impl Mesh {
         self.caches.last_pass.node_quota.pod_cidr_count()
     }
 
-    /// Returns a predicate that is true for the addresses that have an ipcache entry for as long as
-    /// their pod or node exists.
+    /// Returns a predicate for addresses without an ipcache entry. It is true if the lack of the
+    /// entry shows that no pod or node has the address.
     pub fn is_tracked(&self) -> impl Fn(IpAddr) -> bool {
-        let is_in_mesh = self.is_in_mesh();
+        let topology = self.current_topology();
         let quotas = &self.caches.last_pass.address_quotas;
-        move |ip| is_in_mesh(ip) && !quotas.is_left_out(ip)
+
+        move |ip| {
+            topology.node_with(ip).is_some()
+                && !quotas.is_left_out(ip)
+                && self.would_know_pod_at(&topology, ip)
+        }
     }
 
     /// Returns the problems that were found while computing the map contents.

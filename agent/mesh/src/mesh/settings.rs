@@ -28,6 +28,17 @@ pub struct MeshSettings {
     pub host_firewall: HostSettings,
     /// The addresses at which this agent connects to the store. Services cannot use them.
     pub store_addresses: BTreeSet<SocketAddr>,
+    pub pod_records: PodRecords,
+}
+
+/// Which IP records of the pods in other clusters a node reads.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PodRecords {
+    /// Like `Needed` in a large mesh, and like `All` otherwise.
+    Auto,
+    All,
+    /// Only the records that the node's policies and traffic need.
+    Needed,
 }
 
 impl Default for MeshSettings {
@@ -41,6 +52,7 @@ impl Default for MeshSettings {
             dsr: DsrSettings::default(),
             host_firewall: HostSettings::default(),
             store_addresses: BTreeSet::new(),
+            pod_records: PodRecords::Auto,
         }
     }
 }

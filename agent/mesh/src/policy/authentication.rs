@@ -47,6 +47,8 @@ pub(crate) struct Authentication {
     /// Caches which pods each mTLS rule applies to, for the rules that cover connections with pods
     /// of this node.
     selectors: SelectorCache,
+    /// The pod selectors of those rules.
+    mirrored_subjects: BTreeSet<Selector>,
     /// The problem to report if the last policy computation had to skip an mTLS rule.
     pub(super) problem: Option<Problem>,
 }
@@ -131,6 +133,11 @@ impl Authentication {
         labels: Option<&Labels>,
     ) -> bool {
         !self.selectors.update(identity, labels).is_empty()
+    }
+
+    /// Returns the selectors of the pods whose policies require mTLS with a pod of this node.
+    pub(super) const fn mirrored_subjects(&self) -> &BTreeSet<Selector> {
+        &self.mirrored_subjects
     }
 
     pub(super) fn clear_cache(&mut self) {
@@ -249,6 +256,7 @@ impl Authentication {
 
         // Evict the cached pod selectors that no mTLS rule uses any more.
         self.selectors.retain(&used_selectors);
+        self.mirrored_subjects = used_selectors.into_iter().cloned().collect();
         added_keys
     }
 

@@ -314,6 +314,7 @@ impl PolicyContext<'_> {
             }
         }
 
+        let is_partly_read = self.partly_read.contains(cluster);
         let policy = policy.clone();
         let cluster = cluster.clone();
         let problem = if addresses.len() > MAX_ADDRESSES {
@@ -328,7 +329,7 @@ impl PolicyContext<'_> {
         };
         RemotePods {
             addresses,
-            is_uncertain: problem.is_some() || !has_published_labels,
+            is_uncertain: problem.is_some() || !has_published_labels || is_partly_read,
             problem,
         }
     }

@@ -15,7 +15,7 @@ use super::named_ports::{self, Ports, Receivers};
 use super::proxy_rules::RuleList;
 use super::resolution::named_port;
 use super::rule_sets::RuleSet;
-use super::{MAX_ADDRESSES, PolicyContext};
+use super::{MAX_ADDRESSES, PolicyContext, selector};
 use crate::Problem;
 use crate::records::Records;
 
@@ -112,6 +112,9 @@ impl PolicyContext<'_> {
             let is_within_limits = self.is_within_limits(cluster, &selected_pods);
             add_unknown_pods(rule, records, &mut selected_pods);
 
+            if let Some(unread_pods) = self.unread_pods(rule, cluster, records) {
+                rule_set.add(unread_pods, verdict);
+            }
             if is_within_limits {
                 for receiver in selected_pods {
                     receiver.add_rules(rule, verdict, list, rule_set);
@@ -134,6 +137,7 @@ impl PolicyContext<'_> {
             let is_within_limits = self.is_within_limits(cluster, &selected_pods);
             add_unknown_pods(rule, records, &mut selected_pods);
 
+            entries += usize::from(self.unread_pods(rule, cluster, records).is_some());
             if is_within_limits {
                 entries += selected_pods
                     .iter()
@@ -226,6 +230,33 @@ impl PolicyContext<'_> {
             }
         }
         selected_pods
+    }
+
+    /// Returns the key with which a deny rule fails closed while the node has not read all pods of
+    /// a cluster. The ports of these pods are unknown, so the key matches all ports.
+    fn unread_pods(
+        &self,
+        rule: &PolicyRule,
+        cluster: &ClusterName,
+        records: &Records,
+    ) -> Option<PolicyKey> {
+        let may_select = |peer: &PolicyPeer| match peer {
+            PolicyPeer::Pods(pods) => selector::may_select_in(pods, cluster),
+            PolicyPeer::Entity(entity) => matches!(entity, Entity::All | Entity::ClusterMesh),
+            PolicyPeer::Addresses { mesh, .. } => *mesh,
+        };
+        let is_needed = rule.deny
+            && self.partly_read.contains(cluster)
+            && rule
+                .own_peers()
+                .is_none_or(|peers| peers.iter().any(may_select));
+
+        let cluster_id = records.id().filter(|_| is_needed)?;
+        Some(PolicyKey {
+            peer: cluster_id.identities().start().0,
+            kind: PeerKind::Identity as u8,
+            ..PolicyKey::default()
+        })
     }
 
     fn is_within_limits(&self, cluster: &ClusterName, receivers: &[Receiver<'_>]) -> bool {

@@ -104,13 +104,12 @@ impl BalancedServices {
     /// Records which backends in `previous` have left their service or been deleted. `maps` is used
     /// to check whether their pods still exist.
     ///
-    /// `is_in_mesh` says whether an address is in the pod CIDR of a known node. Other addresses are
-    /// never considered deleted, because nothing is known about them.
+    /// `is_tracked` says whether an address without an ipcache entry belongs to a deleted pod.
     pub(crate) fn follow_backends(
         &mut self,
         previous: &Self,
         maps: &MapContents,
-        is_in_mesh: impl Fn(IpAddr) -> bool,
+        is_tracked: impl Fn(IpAddr) -> bool,
     ) {
         let current_backends: BTreeSet<IpAddr> = self
             .all_backends()
@@ -119,9 +118,13 @@ impl BalancedServices {
 
         // Collect the pods that were backends earlier, to check whether they still exist. A backend
         // is a pod, and not an external server, if its security identity was allocated in the mesh.
-        let previous_pods = previous
-            .all_backends()
-            .filter(|backend| is_allocated(backend.identity));
+        // A pod whose record has never arrived does not count.
+        let had_record = |backend: &&BalancedBackend| {
+            let unknown_pod = maps.unknown_pod_at(backend.address.ip().into());
+            is_allocated(backend.identity)
+                && unknown_pod.is_none_or(|entry| entry.identity != backend.identity)
+        };
+        let previous_pods = previous.all_backends().filter(had_record);
         let mut known_pods: BTreeSet<IpAddr> =
             previous_pods.map(|backend| backend.address.ip()).collect();
         known_pods.extend(previous.former_backends.keys());
@@ -141,7 +144,7 @@ impl BalancedServices {
                     // The pod has left its service but still exists, so it may have connections.
                     self.former_backends.insert(address, identity);
                 }
-                None if is_in_mesh(address) => self.deleted_backends.push_back(address),
+                None if is_tracked(address) => self.deleted_backends.push_back(address),
                 None => {}
             }
         }
@@ -151,6 +154,12 @@ impl BalancedServices {
             .len()
             .saturating_sub(MAX_DELETED_BACKENDS);
         self.deleted_backends.drain(..excess);
+    }
+
+    /// Returns the addresses of the current backends, and of the former ones that still exist.
+    pub(crate) fn followed_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let current = self.all_backends().map(|backend| backend.address.ip());
+        current.chain(self.former_backends.keys().copied())
     }
 
     fn all_backends(&self) -> impl Iterator<Item = &BalancedBackend> {
@@ -173,14 +182,15 @@ impl BalancedFrontend {
     ) -> Self {
         let backend = |backend: &Backend| {
             let address = SocketAddr::new(backend.address.into(), u16::from_be_bytes(backend.port));
-            // A pod that is not in the ipcache yet gets the unknown identity, which no policy rule
-            // allows.
+            // A pod whose record has not arrived is an unknown pod of its cluster, as in the
+            // datapath. A pod of this node that is not in the ipcache yet matches no policy rule.
             let fallback_identity = if is_in_mesh(address.ip()) {
                 identity::UNKNOWN
             } else {
                 identity::WORLD
             };
-            let ipcache_entry = maps.ipcache.get(&backend.address);
+            let own_entry = maps.ipcache.get(&backend.address);
+            let ipcache_entry = own_entry.or_else(|| maps.unknown_pod_at(backend.address));
             let (identity, node) = ipcache_entry
                 .map_or((fallback_identity, 0), |IpcacheEntry { identity, node }| {
                     (*identity, node.0)

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeSet;
 
-use landbridge_bpf_maps::{Address, Backend, NodeNumber, ServiceKey, identity};
+use landbridge_bpf_maps::{Address, Backend, IpcacheEntry, NodeNumber, ServiceKey, identity};
 
 use crate::{MapContents, MapWrite, ServiceSpec};
 
@@ -35,15 +35,15 @@ impl MapContents {
     /// Whether a client's connection to `service` has to be closed, because its backend at
     /// `address` and `port` is no longer usable.
     ///
-    /// `port` is in network byte order. `is_in_mesh` says whether an address is a node IP or in a
-    /// pod CIDR.
+    /// `port` is in network byte order. `is_tracked` says whether an address without an ipcache
+    /// entry belongs to a deleted pod.
     pub fn is_stale(
         &self,
         service: &ServiceKey,
         address: Address,
         port: [u8; 2],
         events: &BackendEvents,
-        is_in_mesh: impl FnOnce(Address) -> bool,
+        is_tracked: impl FnOnce(Address) -> bool,
     ) -> bool {
         let backends = self
             .frontend(service)
@@ -60,12 +60,16 @@ impl MapContents {
             return true;
         }
 
+        let is_lost =
+            |entry: &IpcacheEntry| has_alternative && events.lost_nodes.contains(&entry.node);
         match self.ipcache.get(&address) {
-            Some(entry) => has_alternative && events.lost_nodes.contains(&entry.node),
+            Some(entry) => is_lost(entry),
             // A mesh address without an ipcache entry belongs to a deleted pod. Keep connections to
             // hosts outside the mesh, because there is no way to tell whether these hosts still
             // exist.
-            None => is_in_mesh(address),
+            None if is_tracked(address) => true,
+            // The node has not read the pod's record, or had no room for it.
+            None => self.unknown_pod_at(address).is_some_and(is_lost),
         }
     }
 
@@ -120,8 +124,6 @@ impl MapContents {
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
-
-    use landbridge_bpf_maps::IpcacheEntry;
 
     use super::*;
 

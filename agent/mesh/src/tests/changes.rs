@@ -591,7 +591,9 @@ fn a_full_ipcache_refuses_the_largest_peer_once_and_recovers() {
     let outside = ip_record("b", "10.2.99.9", "172.30.2.1", identity("b", 1));
     let (_, maps) = full_passes(&mut mesh, vec![Change::Put(outside)]);
     assert!(has(&maps, "10.2.99.9"));
-    assert!(mesh.is_tracked()(ip("10.2.1.20")) && !mesh.is_tracked()(ip("10.2.1.219")));
+
+    // Neither address has an entry, but only the first one has no pod.
+    assert!(mesh.is_tracked()(ip("10.2.1.250")) && !mesh.is_tracked()(ip("10.2.1.219")));
 
     let (_, maps) = full_passes(&mut mesh, (10..30).map(small).map(Change::Put).collect());
     assert!((20..50).all(|number| has(&maps, &format!("10.3.1.{number}"))));

@@ -1,0 +1,752 @@
+//! A node that reads only the pods that it needs behaves like a node that reads all of them.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use landbridge_bpf_maps::{IpcacheEntry, ServiceKey};
+use landbridge_kvstore_schema::{
+    AuthenticationRule, AuthenticationRules, CLUSTER_LABEL, IpIdentityPair, LabelExpression,
+    LabelOperator, LandbridgeRecord as _, LocalService, NamedPort, NumericIdentity, PodSelection,
+    Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Protocol, Selector, lost_cache_key,
+};
+use proptest::collection::vec;
+use proptest::option;
+use proptest::prelude::*;
+use proptest::sample::select;
+
+use super::fixture::*;
+use super::policy::{PodLabels, any_policy, full_labels, longest_match, map_allows_at};
+use crate::{BackendEvents, BalancedServices, MapContents, Mesh, PodRecords};
+
+const TCP: u8 = 6;
+const UDP: u8 = 17;
+const LOCAL_PODS: [&str; 2] = ["10.1.1.10", "10.1.1.11"];
+/// A pod label that is not part of identities.
+const INDEX_LABEL: &str = "index";
+
+const CART: PodLabels = (Some(0), None);
+const WEB: PodLabels = (Some(1), None);
+
+#[derive(Clone, Copy, Debug)]
+struct RemotePod {
+    cluster: &'static str,
+    address: &'static str,
+    host: &'static str,
+    is_in_pod_cidr: bool,
+}
+
+const fn remote_pod(cluster: &'static str, address: &'static str, host: &'static str) -> RemotePod {
+    RemotePod {
+        cluster,
+        address,
+        host,
+        is_in_pod_cidr: true,
+    }
+}
+
+const REMOTE_PODS: [RemotePod; 5] = [
+    remote_pod("b", "10.2.1.127", "172.30.2.1"),
+    remote_pod("b", "10.2.1.128", "172.30.2.1"),
+    remote_pod("b", "10.2.2.7", "172.30.2.2"),
+    remote_pod("c", "10.3.1.7", "172.30.3.1"),
+    RemotePod {
+        is_in_pod_cidr: false,
+        ..remote_pod("c", "10.99.0.1", "172.30.3.1")
+    },
+];
+
+impl RemotePod {
+    /// Returns the pod's record. `variant` determines its named port and its additional label.
+    fn record(self, identity_index: u32, variant: u16) -> Record {
+        let identity = identity(self.cluster, identity_index);
+        let (key, value) =
+            named_ip_record(self.cluster, self.address, self.host, identity, "shop/p");
+        let address = self.address.parse().unwrap();
+
+        let pair = IpIdentityPair {
+            named_ports: vec![NamedPort {
+                name: "http".to_owned(),
+                port: port_number([80, 443][usize::from(variant)]),
+                protocol: Protocol::Tcp,
+            }],
+            pod_labels: [(INDEX_LABEL.to_owned(), Some(variant.to_string()))].into(),
+            is_in_pod_cidr: self.is_in_pod_cidr,
+            ..IpIdentityPair::decode(&origin(self.cluster), address, &value).unwrap()
+        };
+        (key, pair.encode())
+    }
+}
+
+fn identity_with(cluster: &'static str, index: u32, labels: PodLabels) -> Record {
+    let labels: Vec<_> = full_labels(cluster, labels).into_iter().collect();
+    identity_record(cluster, index, &labels)
+}
+
+/// A node, its maps, and a store that delivers the selected records.
+#[derive(Clone)]
+struct Node {
+    mesh: Mesh,
+    maps: MapContents,
+    balanced: BalancedServices,
+    store: BTreeMap<String, Vec<u8>>,
+    /// The selection that the store applies.
+    delivered: Arc<PodSelection>,
+}
+
+impl Node {
+    /// A node with a pod of each of the identities 0 (`cart`) and 1 (`web`), which all clusters have.
+    fn new(pod_records: PodRecords) -> Self {
+        let identities = ["a", "b", "c"].into_iter().flat_map(|cluster| {
+            [
+                identity_with(cluster, 0, CART),
+                identity_with(cluster, 1, WEB),
+            ]
+        });
+        let pods = [
+            pod("shop/p0", identity("a", 0)),
+            pod("shop/p1", identity("a", 1)),
+        ];
+
+        let mut mesh = mesh_with_nodes(identities.chain(pods));
+        mesh.settings_mut().pod_records = pod_records;
+        let mut node = Self {
+            mesh,
+            maps: MapContents::default(),
+            balanced: BalancedServices::default(),
+            store: BTreeMap::new(),
+            delivered: Arc::new(PodSelection::Everything),
+        };
+
+        node.run_pods(2);
+        node.settle();
+        node
+    }
+
+    fn run_pods(&mut self, count: u16) {
+        let pods = (0..count).zip(LOCAL_PODS);
+        let endpoints = pods.map(|(number, address)| {
+            let name = format!("shop/p{number}");
+            (ip(address), endpoint(&name, number))
+        });
+        self.mesh.set_endpoints(endpoints.collect());
+    }
+
+    fn put(&mut self, (key, value): Record) {
+        let is_selected = self.delivered.delivers(key.as_bytes(), &value);
+        let seen_value = is_selected.then_some(&value[..]);
+        self.mesh.apply(&key, seen_value).unwrap();
+        self.store.insert(key, value);
+    }
+
+    fn delete(&mut self, (key, _): Record) {
+        self.mesh.apply(&key, None).unwrap();
+        self.store.remove(&key);
+    }
+
+    fn pass(&mut self) {
+        for write in self.mesh.pass(&self.maps).writes {
+            self.maps.apply(&write);
+        }
+        self.balanced = self.mesh.balanced_services(&self.maps, &self.balanced);
+        self.mesh.update_pod_interest(Some(&self.balanced));
+    }
+
+    /// Makes the store apply the requested selection, with events in the order of a feed.
+    fn deliver(&mut self) {
+        let new = Arc::clone(self.mesh.pod_selection());
+        let old = std::mem::replace(&mut self.delivered, Arc::clone(&new));
+        let only_in = |one: &PodSelection, other: &PodSelection| {
+            let records = self.store.iter().filter(|(key, value)| {
+                one.delivers(key.as_bytes(), value) && !other.delivers(key.as_bytes(), value)
+            });
+            records.collect::<Vec<_>>()
+        };
+
+        for (key, value) in only_in(&new, &old) {
+            self.mesh.apply(key, Some(value)).unwrap();
+        }
+        self.mesh.set_loaded_pods(Arc::clone(&new));
+        for (key, _) in only_in(&old, &new) {
+            self.mesh.apply(key, None).unwrap();
+        }
+    }
+
+    fn settle(&mut self) {
+        for _ in 0..5 {
+            self.deliver();
+            self.pass();
+            let is_delivered = self.delivered == *self.mesh.pod_selection();
+            if is_delivered && !self.mesh.awaits_pods() && !self.mesh.needs_policies() {
+                return;
+            }
+        }
+        panic!("the selection keeps changing: {:?}", self.delivered);
+    }
+
+    fn knows(&self, pod: RemotePod) -> bool {
+        self.maps.ipcache.contains_key(&address(pod.address))
+    }
+
+    fn known_pods(&self) -> Vec<&'static str> {
+        let known = REMOTE_PODS.into_iter().filter(|pod| self.knows(*pod));
+        known.map(|pod| pod.address).collect()
+    }
+
+    /// The entry that the BPF programs find for a remote pod.
+    fn entry(&self, pod: RemotePod) -> Option<IpcacheEntry> {
+        let address = address(pod.address);
+        let own_entry = self.maps.ipcache.get(&address).copied();
+        own_entry.or_else(|| longest_match(&self.maps.cidrs, &address))
+    }
+
+    /// Returns for each local pod, direction and port whether it may talk to `pod`.
+    fn verdicts(&self, pod: RemotePod) -> Vec<bool> {
+        let Some(entry) = self.entry(pod) else {
+            return Vec::new();
+        };
+        let peer = (entry.identity, ip(pod.address));
+
+        let endpoints = self.maps.endpoints.values();
+        let sets = endpoints.flat_map(|endpoint| [endpoint.ingress, endpoint.egress]);
+        let ports = [(TCP, 80), (TCP, 443), (UDP, 53), (TCP, 9999)];
+        sets.flat_map(|set| {
+            ports.map(|(protocol, port)| map_allows_at(&self.maps, set, peer, protocol, port))
+        })
+        .collect()
+    }
+
+    fn may_call(&self, pod: RemotePod) -> bool {
+        let set = self.maps.endpoints[&address(LOCAL_PODS[0])].egress;
+        let peer = (self.entry(pod).unwrap().identity, ip(pod.address));
+        map_allows_at(&self.maps, set, peer, TCP, 80)
+    }
+}
+
+/// A selective node in a mesh where the remote pods have the identities `cart`, `web`, `cart`, ….
+fn selective_node() -> Node {
+    let mut node = Node::new(PodRecords::Needed);
+    for (index, pod) in (0..).zip(REMOTE_PODS) {
+        node.put(pod.record(index % 2, 0));
+    }
+    node.settle();
+    node
+}
+
+fn selector(conditions: &[(&str, &str)]) -> Selector {
+    let expressions = conditions.iter().map(|(key, value)| LabelExpression {
+        key: key.parse().unwrap(),
+        operator: LabelOperator::In,
+        values: vec![(*value).to_owned()],
+    });
+    Selector {
+        expressions: expressions.collect(),
+    }
+}
+
+fn rule_for(conditions: &[(&str, &str)]) -> PolicyRule {
+    PolicyRule {
+        peers: Some(vec![PolicyPeer::Pods(selector(conditions))]),
+        ..PolicyRule::default()
+    }
+}
+
+fn egress(rule: PolicyRule) -> Policy {
+    Policy {
+        egress: Some(vec![rule]),
+        ..Policy::default()
+    }
+}
+
+fn http_port_name() -> PortName {
+    PortName {
+        protocol: Protocol::Tcp,
+        name: "http".to_owned(),
+    }
+}
+
+fn http_port() -> PolicyPort {
+    PolicyPort {
+        protocol: Protocol::Tcp,
+        port: Some(port_number(80)),
+        end_port: None,
+    }
+}
+
+#[derive(Clone, Debug)]
+enum Change {
+    Policy(u8, Option<Policy>),
+    Pod(RemotePod, Option<(u32, u16)>),
+    Identity(&'static str, u32, Option<PodLabels>),
+    LocalPods(u16),
+    Expiry,
+}
+
+/// Any policy, whose rules may also have port names, or select by a label outside of identities.
+fn any_policy_with_records() -> impl Strategy<Value = Policy> {
+    let extras = vec((prop::bool::weighted(0.2), prop::bool::weighted(0.2)), 6);
+
+    (any_policy(), extras, any::<bool>()).prop_map(|(mut policy, extras, default_allow)| {
+        policy.pod_labels.insert(INDEX_LABEL.to_owned());
+        policy.egress_default_allow = default_allow;
+
+        let rules = policy
+            .egress
+            .iter_mut()
+            .chain(&mut policy.ingress)
+            .flatten();
+        for (rule, (has_port_name, has_index)) in rules.zip(extras) {
+            rule.port_names.extend(has_port_name.then(http_port_name));
+
+            for peer in rule.peers.iter_mut().flatten().filter(|_| has_index) {
+                if let PolicyPeer::Pods(pods) = peer {
+                    let index = selector(&[(INDEX_LABEL, "0")]);
+                    pods.expressions.extend(index.expressions);
+                }
+            }
+        }
+        policy
+    })
+}
+
+fn any_change() -> impl Strategy<Value = Change> {
+    let labels = (option::of(0u8..2), option::of(0u8..2));
+    let pod_version = option::weighted(0.9, (0u32..3, 0u16..2));
+
+    prop_oneof![
+        4 => (0u8..3, option::weighted(0.8, any_policy_with_records()))
+            .prop_map(|(number, policy)| Change::Policy(number, policy)),
+        3 => (select(REMOTE_PODS.to_vec()), pod_version)
+            .prop_map(|(pod, version)| Change::Pod(pod, version)),
+        2 => (select(vec!["b", "c"]), 0u32..3, option::weighted(0.8, labels))
+            .prop_map(|(cluster, index, labels)| Change::Identity(cluster, index, labels)),
+        1 => (0u16..3).prop_map(Change::LocalPods),
+        1 => Just(Change::Expiry),
+    ]
+}
+
+fn apply(node: &mut Node, change: &Change) {
+    let name = |number| format!("shop/policy-{number}");
+
+    match change {
+        Change::Policy(number, Some(rules)) => node.put(policy(&name(number), rules)),
+        Change::Policy(number, None) => node.delete(policy(&name(number), &Policy::default())),
+        Change::Pod(pod, Some((identity, variant))) => node.put(pod.record(*identity, *variant)),
+        Change::Pod(pod, None) => node.delete(pod.record(0, 0)),
+        Change::Identity(cluster, index, Some(labels)) => {
+            node.put(identity_with(cluster, *index, *labels));
+        }
+        Change::Identity(cluster, index, None) => node.delete(identity_with(cluster, *index, CART)),
+        Change::LocalPods(count) => node.run_pods(*count),
+        Change::Expiry => node.mesh.expire_pod_interest(),
+    }
+}
+
+proptest! {
+    #[test]
+    fn verdicts_and_routes_are_the_same_as_with_all_records(changes in vec(any_change(), 1..12)) {
+        let mut selective = selective_node();
+        let mut complete = Node::new(PodRecords::All);
+        for record in selective.store.clone() {
+            complete.put(record);
+        }
+
+        for change in &changes {
+            apply(&mut selective, change);
+            let mut impatient = selective.clone();
+            impatient.mesh.release_held_policies();
+            impatient.pass();
+            selective.settle();
+
+            // Only a full pass drops the rule for the named port of a deleted pod.
+            apply(&mut complete, change);
+            complete.mesh.recompute();
+            complete.settle();
+            let mut recomputed = selective.clone();
+            recomputed.maps = recomputed.mesh.desired();
+
+            for pod in REMOTE_PODS {
+                let node_of = |node: &Node| node.entry(pod).map(|entry| entry.node);
+                prop_assert_eq!(node_of(&selective), node_of(&complete), "{:?}", pod);
+                prop_assert_eq!(recomputed.verdicts(pod), complete.verdicts(pod), "{:?}", pod);
+                prop_assert_eq!(selective.entry(pod), recomputed.entry(pod), "{:?}", pod);
+
+                // A node that has not waited for its records only denies more.
+                impatient.maps = impatient.mesh.desired();
+                let verdicts = impatient.verdicts(pod).into_iter().zip(complete.verdicts(pod));
+                for (is_allowed_early, is_allowed) in verdicts {
+                    prop_assert!(is_allowed || !is_allowed_early, "{:?}", pod);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn each_kind_of_rule_reads_the_pods_that_it_needs_and_no_others() {
+    const OUTSIDE_POD_CIDR: &str = "10.99.0.1";
+    let all_of_b = ["10.2.1.127", "10.2.1.128", "10.2.2.7"];
+    let web = || rule_for(&[("app", "web")]);
+    let cluster_b = || rule_for(&[(CLUSTER_LABEL, "b")]);
+    let web_in_b = || rule_for(&[("app", "web"), (CLUSTER_LABEL, "b")]);
+
+    let for_other_pods = Policy {
+        subject: selector(&[("app", "db")]),
+        ..egress(web())
+    };
+    let for_ingress = Policy {
+        ingress: Some(vec![web_in_b()]),
+        ..Policy::default()
+    };
+    let deny = PolicyRule {
+        deny: true,
+        ..web_in_b()
+    };
+    let port_name = PolicyRule {
+        port_names: vec![http_port_name()],
+        ..cluster_b()
+    };
+    let mtls = PolicyRule {
+        requires_mtls: true,
+        ports: Some(vec![http_port()]),
+        ..cluster_b()
+    };
+    let own_cluster = rule_for(&[("app", "web"), (CLUSTER_LABEL, "a")]);
+
+    let cases: [(&str, Policy, &[&str]); 9] = [
+        ("labels", egress(web()), &["10.2.1.128", "10.3.1.7"]),
+        ("ingress", for_ingress, &["10.2.1.128"]),
+        ("own cluster", egress(own_cluster), &[]),
+        ("pods of other nodes", for_other_pods, &[]),
+        ("whole cluster", egress(cluster_b()), &[]),
+        ("everything", egress(PolicyRule::default()), &[]),
+        ("deny", egress(deny), &all_of_b),
+        ("port name", egress(port_name), &all_of_b),
+        ("mTLS", egress(mtls), &all_of_b),
+    ];
+    for (name, rules, expected) in cases {
+        let mut node = selective_node();
+        node.put(policy("shop/rules", &rules));
+        node.settle();
+        assert_eq!(
+            node.known_pods(),
+            [expected, &[OUTSIDE_POD_CIDR]].concat(),
+            "{name}"
+        );
+
+        node.delete(policy("shop/rules", &rules));
+        node.settle();
+        node.mesh.expire_pod_interest();
+        node.settle();
+        assert_eq!(node.known_pods(), [OUTSIDE_POD_CIDR], "{name}");
+    }
+}
+
+#[test]
+fn a_node_reads_the_pods_that_require_mtls_from_its_pods() {
+    let rules = AuthenticationRules {
+        rules: vec![AuthenticationRule {
+            subject: selector(&[("app", "web")]),
+            is_ingress: true,
+            peers: vec![selector(&[("app", "cart")])],
+            ports: vec![http_port()],
+        }],
+    };
+    let key = AuthenticationRules::copy_key(&cluster("b")).to_string();
+
+    let mut node = selective_node();
+    node.put((key, rules.encode()));
+    node.settle();
+
+    assert_eq!(node.known_pods(), ["10.2.1.128", "10.99.0.1"]);
+}
+
+#[test]
+fn a_new_policy_and_the_changes_behind_it_wait_for_its_pods() {
+    let [cart, web, ..] = REMOTE_PODS;
+    let to_cluster = policy("shop/old", &egress(rule_for(&[(CLUSTER_LABEL, "b")])));
+    let mut node = selective_node();
+    node.put(to_cluster.clone());
+    node.settle();
+
+    // The operator replaces a broad policy with a narrow one. Both allow `web`.
+    node.put(policy("shop/new", &egress(rule_for(&[("app", "web")]))));
+    node.delete(to_cluster);
+    node.pass();
+    assert!(node.mesh.awaits_pods());
+    assert!(node.may_call(web) && node.may_call(cart));
+
+    node.deliver();
+    node.pass();
+    assert!(!node.mesh.awaits_pods());
+    assert!(node.may_call(web) && !node.may_call(cart));
+}
+
+#[test]
+fn a_policy_that_cannot_wait_any_longer_only_denies_more() {
+    let allow = egress(rule_for(&[("app", "web")]));
+    let deny = Policy {
+        egress_default_allow: true,
+        ..egress(PolicyRule {
+            deny: true,
+            ..rule_for(&[("app", "cart")])
+        })
+    };
+
+    for rules in [allow, deny] {
+        let [cart, web, ..] = REMOTE_PODS;
+        let mut node = selective_node();
+        node.put(policy("shop/rules", &rules));
+
+        assert!(node.mesh.release_held_policies());
+        node.pass();
+        assert!(node.mesh.awaits_pods());
+        assert!(!node.may_call(web) && !node.may_call(cart));
+
+        node.settle();
+        assert!(node.may_call(web) && !node.may_call(cart));
+    }
+}
+
+#[test]
+fn a_missing_record_means_a_deleted_pod_only_after_a_lookup() {
+    let pod = REMOTE_PODS[0];
+    let address = ip(pod.address);
+    let is_deleted = |node: &Node| !node.knows(pod) && node.mesh.is_tracked()(address);
+
+    let mut node = selective_node();
+    assert!(!is_deleted(&node), "the record was never read");
+
+    let lookup = node.mesh.pods_at([address]);
+    node.mesh.look_up_pods(&lookup);
+    assert!(!is_deleted(&node), "the record is on its way");
+    node.deliver();
+    assert!(!is_deleted(&node), "the record is not in the maps yet");
+    node.pass();
+    assert!(node.knows(pod));
+
+    node.mesh.expire_pod_interest();
+    node.settle();
+    assert!(node.knows(pod), "a look-up lasts for a whole period");
+    node.mesh.expire_pod_interest();
+    node.settle();
+    assert!(
+        !node.knows(pod) && !is_deleted(&node),
+        "the look-up has expired"
+    );
+
+    node.delete(pod.record(0, 0));
+    node.mesh.look_up_pods(&lookup);
+    node.settle();
+    assert!(is_deleted(&node));
+}
+
+#[test]
+fn a_pod_does_not_count_as_deleted_while_the_store_has_lost_its_cluster() {
+    let pod = REMOTE_PODS[0];
+    let marker = (lost_cache_key(&cluster("b")), Vec::new());
+    let is_deleted = |node: &Node| node.mesh.is_tracked()(ip(pod.address));
+
+    let mut node = selective_node();
+    node.put(marker.clone());
+    node.store.remove(&pod.record(0, 0).0);
+
+    node.mesh
+        .look_up_pods(&node.mesh.pods_at([ip(pod.address)]));
+    node.settle();
+    assert!(!is_deleted(&node));
+
+    node.delete(marker);
+    assert!(is_deleted(&node));
+}
+
+#[test]
+fn a_policy_does_not_rely_on_pods_that_are_being_dropped() {
+    let web = REMOTE_PODS[1];
+    let rules = policy("shop/rules", &egress(rule_for(&[("app", "web")])));
+    let mut node = selective_node();
+    node.put(rules.clone());
+    node.settle();
+
+    node.delete(rules.clone());
+    node.mesh.expire_pod_interest();
+    node.pass();
+    assert!(node.knows(web));
+
+    node.put(rules);
+    assert!(node.mesh.awaits_pods());
+}
+
+#[test]
+fn a_restarted_agent_requests_the_pods_of_its_policies_before_its_first_pass() {
+    let rules = policy("shop/rules", &egress(rule_for(&[("app", "web")])));
+    let records = [
+        identity_with("a", 0, CART),
+        identity_with("b", 1, WEB),
+        pod("shop/p0", identity("a", 0)),
+        rules,
+    ];
+    let mut web_of_b = PodSelection::default();
+    web_of_b.add_identity("b", NumericIdentity(identity("b", 1)));
+
+    for (pod_records, expected) in [
+        (PodRecords::Needed, web_of_b),
+        (PodRecords::Auto, PodSelection::Everything),
+    ] {
+        let mut mesh = mesh_with_nodes(records.clone());
+        mesh.settings_mut().pod_records = pod_records;
+        mesh.set_endpoints([(ip(LOCAL_PODS[0]), endpoint("shop/p0", 0))].into());
+        mesh.resume_pod_selection(Arc::default());
+
+        mesh.prepare_pod_interest();
+        assert!(mesh.awaits_pods());
+        assert_eq!(**mesh.pod_selection(), expected);
+    }
+}
+
+#[test]
+fn connections_to_a_lost_node_are_closed_without_the_pods_record() {
+    let [lost, _, other, ..] = REMOTE_PODS;
+    let mut node = selective_node();
+    node.put(local_service("shop/web", &global_service()));
+    node.put(service_record(
+        "b",
+        "shop/web",
+        &[(other.address, vec![HTTP])],
+    ));
+    node.settle();
+
+    let service = ServiceKey {
+        address: address("10.96.0.1"),
+        port: 80u16.to_be_bytes(),
+        protocol: TCP,
+        scope: ServiceKey::INTERNAL,
+    };
+    let is_stale = |events: &BackendEvents| {
+        let is_tracked = node.mesh.is_tracked();
+        let backend = address(lost.address);
+        node.maps
+            .is_stale(&service, backend, service.port, events, |ip| {
+                is_tracked(ip.into())
+            })
+    };
+    let node_is_lost = BackendEvents {
+        lost_nodes: [node.entry(lost).unwrap().node].into(),
+        ..BackendEvents::default()
+    };
+
+    assert!(!node.knows(lost));
+    assert!(!is_stale(&BackendEvents::default()));
+    assert!(is_stale(&node_is_lost));
+}
+
+const HTTP: Port = ("http", Protocol::Tcp, 80);
+
+fn global_service() -> LocalService {
+    LocalService {
+        global: true,
+        addresses: vec![ip("10.96.0.1")],
+        ports: vec![local_port(HTTP)],
+        ..LocalService::default()
+    }
+}
+
+#[test]
+fn the_proxy_knows_its_backends_until_they_are_deleted() {
+    let backend = REMOTE_PODS[0];
+    let mut service = global_service();
+    service.balance.per_request = Some(Box::default());
+
+    let mut node = selective_node();
+    node.put(local_service("shop/web", &service));
+    node.put(service_record(
+        "b",
+        "shop/web",
+        &[(backend.address, vec![HTTP])],
+    ));
+    let identity_in_proxy = |node: &Node| {
+        let frontend = node.balanced.frontends.values().next().unwrap();
+        frontend.backends[0].identity
+    };
+
+    // Rules for the whole cluster allow the backend before its record has arrived.
+    node.pass();
+    assert_eq!(identity_in_proxy(&node), unknown_pod("b"));
+    node.settle();
+    assert_eq!(identity_in_proxy(&node), identity("b", 0));
+
+    node.put(service_record("b", "shop/web", &[]));
+    node.settle();
+    node.mesh.expire_pod_interest();
+    node.settle();
+    assert!(node.knows(backend) && node.balanced.deleted_backends.is_empty());
+
+    node.delete(backend.record(0, 0));
+    node.settle();
+    assert_eq!(node.balanced.deleted_backends, [ip(backend.address)]);
+}
+
+#[test]
+fn a_connection_limit_knows_the_pods_of_its_backends() {
+    let backend = REMOTE_PODS[0];
+    let mut service = global_service();
+    service.balance.failover.passive_health.max_connections = 10;
+
+    let mut node = selective_node();
+    node.put(local_service("shop/web", &service));
+    node.put(service_record(
+        "b",
+        "shop/web",
+        &[(backend.address, vec![HTTP])],
+    ));
+    node.settle();
+
+    let called = node
+        .mesh
+        .called_services(None)
+        .into_values()
+        .next()
+        .unwrap();
+    assert_eq!(called.own_pods, [address(backend.address)].into());
+}
+
+#[test]
+fn a_mesh_counts_as_large_above_1000_remote_nodes_and_until_it_has_750() {
+    let extra_node = |number: u32| {
+        let [_, _, high, low] = number.to_be_bytes();
+        let node_ip = format!("172.20.{high}.{low}");
+        let pod_cidr = format!("10.{}.{low}.0/24", 100 + high);
+        node("c", &format!("n{number}"), &node_ip, &pod_cidr)
+    };
+    let mut node = Node::new(PodRecords::Auto);
+    node.put(REMOTE_PODS[0].record(0, 0));
+
+    let mut count = 3;
+    for (remote_nodes, reads_all) in [(1000, true), (1001, false), (750, false), (749, true)] {
+        for number in count..remote_nodes {
+            node.put(extra_node(number));
+        }
+        for number in remote_nodes..count {
+            node.delete(extra_node(number));
+        }
+        count = remote_nodes;
+
+        node.settle();
+        assert_eq!(node.knows(REMOTE_PODS[0]), reads_all, "{remote_nodes}");
+    }
+}
+
+#[test]
+fn only_pods_of_other_clusters_are_looked_up() {
+    let node = selective_node();
+    let others = [
+        "10.1.2.9",
+        "172.30.2.1",
+        "10.2.1.1",
+        "192.0.2.1",
+        "10.99.0.1",
+    ];
+    let addresses: [IpAddr; 5] = others.map(ip);
+
+    assert_eq!(node.mesh.pods_at(addresses), PodSelection::default());
+}
