@@ -123,7 +123,7 @@ async fn start_parts(
     state: StateDir,
     socket: NodeSocket,
 ) -> anyhow::Result<()> {
-    let records = store::start(node, &config.store);
+    let records = store::start(node, &config.store, config.datapath.has_pinned_objects());
     let probes = health::start(node, &config.health)?;
     let health = probes.results.clone();
     let mut datapath = OpenDatapath::open(node, &config.datapath, netlink, records, health).await?;

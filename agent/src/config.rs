@@ -168,6 +168,7 @@ impl TryFrom<Args> for Config {
             dsr: args.edge.dsr(),
             host_firewall: host_firewall(&node.policies, &store, &args.hubble),
             store_addresses: store.addresses(),
+            pod_records: store.pod_records,
             ..MeshSettings::default()
         };
         let datapath = DatapathSettings {

@@ -9,8 +9,13 @@ mod node_epochs;
 mod node_gateways;
 mod settings;
 
+use std::sync::Arc;
+
 use futures_util::FutureExt as _;
-use tokio::sync::mpsc;
+use landbridge_agent_mesh::PodRecords;
+use landbridge_kvstore_schema::{PEER_IP_PREFIX, PodSelection};
+use tokio::sync::{mpsc, watch};
+use tokio::task::block_in_place;
 
 use self::certificate::{CertificateRenewal, CertificateState};
 use self::direct_peers::DirectPeers;
@@ -20,10 +25,11 @@ pub(crate) use self::settings::{StoreArgs, StoreSettings};
 use crate::node::{NodeContext, NodeSettings};
 
 /// Adds the tasks that use the store, and returns the queue that delivers store changes to the
-/// reconciler.
+/// reconciler. `has_maps` says whether an earlier agent has left BPF maps.
 pub(crate) fn start(
     node: &mut NodeContext<'_>,
     settings: &StoreSettings,
+    has_maps: bool,
 ) -> mpsc::Receiver<StoreEvent> {
     let store = node.store.clone();
     let file = settings.apiservers_file.clone();
@@ -31,7 +37,7 @@ pub(crate) fn start(
         apiservers::follow(file.as_deref(), &store).await
     });
 
-    let events = start_feeds(node, settings);
+    let events = start_feeds(node, settings, has_maps);
     start_publishers(node);
     start_certificate_renewal(node, settings);
     certificate::workloads::start(node);
@@ -44,7 +50,11 @@ pub(crate) fn start(
 /// Changes pass from one watch per key prefix (`feeds`), through the optional merge with remote
 /// stores (`direct_peers`), to the task that saves them for a restart (`journal`). The pipeline is
 /// built backwards: each `insert` replaces `queue` with the input of the new stage.
-fn start_feeds(node: &mut NodeContext<'_>, settings: &StoreSettings) -> mpsc::Receiver<StoreEvent> {
+fn start_feeds(
+    node: &mut NodeContext<'_>,
+    settings: &StoreSettings,
+    has_maps: bool,
+) -> mpsc::Receiver<StoreEvent> {
     let (mut queue, events) = mpsc::channel(EVENT_QUEUE_LEN);
     let journal = journal(node.settings);
     let journal_writer = JournalWriter::insert(&mut queue, journal.clone());
@@ -70,8 +80,16 @@ fn start_feeds(node: &mut NodeContext<'_>, settings: &StoreSettings) -> mpsc::Re
         });
     node.tasks.add("journal", journal_writer.run());
 
-    for number in 0..PREFIXES.len() {
-        let feed = feeds::run(node.store.clone(), number, journal.clone(), queue.clone());
+    let mut selection = start_pod_selection(node, settings, &journal, has_maps);
+    for (number, prefix) in PREFIXES.into_iter().enumerate() {
+        let selection = selection.take_if(|_| PEER_IP_PREFIX.starts_with(prefix));
+        let feed = feeds::run(
+            node.store.clone(),
+            number,
+            selection,
+            journal.clone(),
+            queue.clone(),
+        );
         node.tasks.add("feed", async move {
             feed.await;
             Ok(())
@@ -79,6 +97,29 @@ fn start_feeds(node: &mut NodeContext<'_>, settings: &StoreSettings) -> mpsc::Re
     }
 
     events
+}
+
+/// Sets the pods of other clusters that the node reads first. Returns `None` if it always reads all.
+fn start_pod_selection(
+    node: &NodeContext<'_>,
+    settings: &StoreSettings,
+    journal: &Journal,
+    has_maps: bool,
+) -> Option<watch::Receiver<Arc<PodSelection>>> {
+    let wanted = &node.plan.pod_selection;
+    if settings.pod_records == PodRecords::All {
+        wanted.send_replace(Arc::new(PodSelection::Everything));
+        return None;
+    }
+
+    // Maps that come without a saved selection may depend on any pod.
+    let first = match block_in_place(|| journal.pod_selection()) {
+        Some(saved) => saved,
+        None if has_maps => PodSelection::Everything,
+        None => PodSelection::default(),
+    };
+    wanted.send_replace(Arc::new(first));
+    Some(wanted.subscribe())
 }
 
 fn journal(settings: &NodeSettings) -> Journal {

@@ -27,6 +27,9 @@ clustermesh:
   # Create EndpointSlices for remote pods of services annotated with
   # `service.cilium.io/global-sync-endpoint-slices`
   enableEndpointSliceSynchronization: false
+  # Which pods of other clusters each node reads: `all`, only those that its policies and traffic
+  # need (`needed`), or `auto`, which means `needed` in a large mesh. See docs/scale.md
+  podRecords: auto
   apiserver:
     service:
       # Type of the Service that exposes the store. `NodePort` and `LoadBalancer` give other

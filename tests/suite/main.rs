@@ -32,6 +32,7 @@ mod monitoring;
 mod name_service;
 mod outages;
 mod payloads;
+mod pod_records;
 mod proxies;
 mod release;
 mod scene;

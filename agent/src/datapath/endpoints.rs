@@ -27,7 +27,7 @@ use std::sync::Arc;
 use landbridge_agent_mesh::{LocalEndpoint, Mesh};
 use landbridge_bpf_maps::Address;
 use landbridge_daemon::chain;
-use landbridge_kvstore_schema::{IpPrefix, LocalPod};
+use landbridge_kvstore_schema::{IpPrefix, LocalPod, PodSelection};
 use tokio::task::block_in_place;
 use tracing::{info, warn};
 
@@ -66,6 +66,8 @@ enum PendingRequest {
     Activate {
         attachment: Attachment,
         reply: Reply<()>,
+        /// The pods of other clusters that the policies needed when the endpoint entered the maps.
+        needed_pods: Option<Arc<PodSelection>>,
     },
     /// A deletion request that waits until the reconciler has removed the endpoint from the BPF
     /// maps.
@@ -206,9 +208,11 @@ impl Endpoints {
                 activation,
                 reply,
             } => match self.activate(&attachment, activation, datapath).await {
-                Ok(()) => self
-                    .pending
-                    .push(PendingRequest::Activate { attachment, reply }),
+                Ok(()) => self.pending.push(PendingRequest::Activate {
+                    attachment,
+                    reply,
+                    needed_pods: None,
+                }),
                 Err(error) => drop(reply.send(Err(error))),
             },
             EndpointRequest::Check { attachment, reply } => {
@@ -227,11 +231,13 @@ impl Endpoints {
     /// All other requests stay in the queue.
     ///
     /// Call this after a reconciliation, or when the BPF maps are already up to date.
+    /// `can_wait_for_pods` says whether the store is expected to send missing pods of other clusters.
     pub(crate) fn answer_pending(
         &mut self,
         mesh: &Mesh,
         datapath: &DatapathWriter,
         has_read_store: bool,
+        can_wait_for_pods: bool,
     ) {
         for request in std::mem::take(&mut self.pending) {
             match request {
@@ -258,13 +264,28 @@ impl Endpoints {
                             .push(PendingRequest::Allocate(new_endpoint, reply)),
                     }
                 }
-                PendingRequest::Activate { attachment, reply } => {
-                    match self.is_in_maps(&attachment, datapath) {
-                        None => drop(reply.send(Err(UnknownEndpoint(attachment).into()))),
-                        Some(true) => drop(reply.send(Ok(()))),
-                        Some(false) => self
-                            .pending
-                            .push(PendingRequest::Activate { attachment, reply }),
+                PendingRequest::Activate {
+                    attachment,
+                    reply,
+                    mut needed_pods,
+                } => {
+                    let Some(is_in_maps) = self.is_in_maps(&attachment, datapath) else {
+                        drop(reply.send(Err(UnknownEndpoint(attachment).into())));
+                        continue;
+                    };
+                    if is_in_maps && needed_pods.is_none() {
+                        needed_pods = Some(mesh.pods_of_policies());
+                    }
+
+                    let has_pods = needed_pods.as_ref().is_some_and(|pods| mesh.has_pods(pods));
+                    if is_in_maps && (has_pods || !can_wait_for_pods) {
+                        drop(reply.send(Ok(())));
+                    } else {
+                        self.pending.push(PendingRequest::Activate {
+                            attachment,
+                            reply,
+                            needed_pods,
+                        });
                     }
                 }
                 PendingRequest::Delete { reply } => drop(reply.send(Ok(()))),

@@ -266,6 +266,11 @@ impl ProxyKeeper {
         true
     }
 
+    /// Returns the services that were last published to the proxy.
+    pub(crate) const fn services(&self) -> Option<&BalancedServices> {
+        self.services.as_ref()
+    }
+
     /// Reads the services that the previous agent published to the proxy. Returns no services if
     /// the file is unreadable.
     fn services_of_previous_agent(&self) -> BalancedServices {

@@ -22,6 +22,7 @@
 mod desired_routes;
 mod faults;
 mod gateways;
+mod pod_records;
 mod progress;
 mod repair;
 mod small_maps;
@@ -52,6 +53,7 @@ use tracing::{debug, error, info, warn};
 
 use self::desired_routes::{RemoteNodes, desired_routes};
 use self::gateways::GatewayTimers;
+use self::pod_records::PodRecords;
 use self::progress::StoreProgress;
 use crate::datapath::endpoints::{EndpointRequest, Endpoints};
 use crate::datapath::faults::{FaultRequest, Faults};
@@ -97,6 +99,7 @@ pub(crate) struct Reconciler {
     endpoints: Endpoints,
     datapath: DatapathWriter,
     progress: StoreProgress,
+    pod_records: PodRecords,
     repairs: RepairSchedule,
     /// How long ago the routes were last read, counted in intervals of the periodic audit.
     time_since_route_audit: Duration,
@@ -205,6 +208,7 @@ impl Reconciler {
             endpoints: node.endpoints,
             datapath: node.writer,
             progress: StoreProgress::new(node.took_over_maps),
+            pod_records: PodRecords::new(Instant::now()),
             repairs: RepairSchedule::default(),
             time_since_route_audit: Duration::ZERO,
             full_pass_cpu_time: Duration::ZERO,
@@ -264,7 +268,7 @@ impl Reconciler {
                     false
                 }
                 Some(query) = inputs.queries.recv() => {
-                    query.answer(self.state());
+                    self.handle_query(query);
                     false
                 }
                 Some(request) = inputs.wireguard.recv() => {
@@ -305,7 +309,9 @@ impl Reconciler {
             self.remove_expired_faults().await;
             self.proxy.iter_mut().for_each(ProxyKeeper::check);
 
+            self.follow_pod_interest();
             self.reconcile_if_due(is_urgent).await;
+            self.answer_waiting_queries();
 
             self.report_gateways();
             self.publish_status();
@@ -354,8 +360,14 @@ impl Reconciler {
 
     fn answer_endpoint_requests(&mut self) {
         let has_read_store = self.progress.has_read_store();
-        self.endpoints
-            .answer_pending(&self.mesh, &self.datapath, has_read_store);
+        // If the wait has just ended, the policies that were held back need another pass first.
+        let can_wait_for_pods = self.pod_records.can_wait() || self.is_dirty;
+        self.endpoints.answer_pending(
+            &self.mesh,
+            &self.datapath,
+            has_read_store,
+            can_wait_for_pods,
+        );
     }
 
     fn state(&self) -> NodeState<'_> {
@@ -364,7 +376,9 @@ impl Reconciler {
             endpoints: &self.endpoints,
             datapath: &self.datapath,
             proxy: self.proxy.as_ref(),
-            is_current: self.progress.is_running() && !self.is_dirty,
+            is_current: self.progress.is_running()
+                && !self.is_dirty
+                && !self.pod_records.is_incomplete(),
         }
     }
 
@@ -387,6 +401,7 @@ impl Reconciler {
 
         let times = [
             self.progress.deadline(),
+            self.pod_records.deadline(),
             self.repairs.due().map(Instant::from),
             proxy,
             growth,
@@ -462,6 +477,7 @@ impl Reconciler {
                 self.progress.advance(feed, *revision, now);
             }
             FeedEvent::Relisting => self.progress.relisting(feed),
+            FeedEvent::Selected(selection) => self.note_loaded_pods(Arc::clone(selection)),
             &FeedEvent::Synced { revision } => {
                 self.is_dirty = true;
                 // Pod IPs arrive on the same watch as the epoch.
@@ -473,9 +489,7 @@ impl Reconciler {
                     self.first_read_completed();
                 }
             }
-            FeedEvent::Selected(_)
-            | FeedEvent::Interrupted { .. }
-            | FeedEvent::TooManyKeys { .. } => {}
+            FeedEvent::Interrupted { .. } | FeedEvent::TooManyKeys { .. } => {}
         }
     }
 
@@ -490,6 +504,7 @@ impl Reconciler {
 
     fn first_read_completed(&mut self) {
         self.mesh.set_complete(true);
+        self.await_pods_of_first_pass();
         // Clusters that were in use before the agent restarted need not pass the health probes
         // first. Identifying them takes all store records, so apply the probe results again now.
         self.mesh
@@ -653,6 +668,7 @@ impl Reconciler {
             PassScope::Parts
         };
 
+        self.follow_pod_interest();
         self.answer_endpoint_requests();
         if scope == PassScope::Everything {
             // Return the temporary memory of a full recomputation to the operating system.
@@ -777,6 +793,9 @@ impl Reconciler {
             self.is_dirty = true;
             self.mesh.recompute();
         }
+
+        let balanced = self.proxy.as_ref().and_then(ProxyKeeper::services);
+        self.mesh.update_pod_interest(balanced);
 
         if std::mem::take(&mut self.are_sockets_stale) {
             self.outputs.socket_checks.send_replace(());
@@ -1004,6 +1023,7 @@ impl Reconciler {
             problems.extend(self.datapath.interface_problems(has_prefilter));
         }
         problems.extend_from_slice(&self.gateway_problems);
+        problems.extend(self.pod_records.problem());
 
         if problems.is_empty() {
             return Arc::clone(&self.reported);

@@ -88,6 +88,12 @@ impl BpfArgs {
 }
 
 impl DatapathSettings {
+    /// Whether an earlier agent has left maps or programs on this node since it booted.
+    pub(crate) fn has_pinned_objects(&self) -> bool {
+        let entries = self.bpf_dir.read_dir();
+        entries.is_ok_and(|mut entries| entries.next().is_some())
+    }
+
     /// Returns the options for loading the BPF programs, including this node's addresses and ports.
     pub(super) fn loader_options(&self, node: &NodeContext<'_>) -> DatapathOptions {
         let settings = node.settings;

@@ -8,6 +8,7 @@
 //! The reconciler's task owns the state, and answers queries between reconciliations. A query only
 //! borrows the state, and so cannot change it.
 
+mod concerned_pods;
 mod kernel_maps;
 mod map_entries;
 pub(crate) mod protocol;
@@ -144,6 +145,9 @@ pub(crate) struct Names {
     pub(crate) addresses: BTreeMap<IpAddr, AddressName>,
     pub(crate) node_ports: BTreeMap<(u16, u8), AddressName>,
     pub(crate) identities: BTreeMap<IpAddr, u32>,
+    /// The queried identities that only say "a pod of this cluster", because the node had not read
+    /// the pod's record. `identities` has the real identity.
+    pub(crate) unread_pods: BTreeSet<u32>,
     pub(crate) labels: BTreeMap<u32, Labels>,
     pub(crate) policies: BTreeMap<PolicyLookup, PolicyExplanation>,
     /// The addresses that pods of this node reach through WireGuard.
@@ -563,11 +567,18 @@ impl NodeState<'_> {
             Some((address, entry.identity))
         };
 
-        let identities: BTreeMap<_, _> = query
-            .unidentified
-            .into_iter()
-            .filter_map(identity)
+        // If the datapath has seen pods before their records were looked up, any of the addresses
+        // may be such a pod.
+        let seen_identities = query.identities.iter().copied();
+        let unread_pods: BTreeSet<u32> = seen_identities
+            .filter(|identity| self.mesh.is_unread_pod(*identity))
             .collect();
+        let mut unidentified = query.unidentified;
+        if !unread_pods.is_empty() {
+            unidentified.extend(&query.addresses);
+        }
+
+        let identities: BTreeMap<_, _> = unidentified.into_iter().filter_map(identity).collect();
         let all_identities: BTreeSet<u32> = identities
             .values()
             .copied()
@@ -588,6 +599,7 @@ impl NodeState<'_> {
                 .collect(),
             node_ports: self.mesh.node_port_names(&query.node_ports),
             identities,
+            unread_pods,
             labels: all_identities.into_iter().filter_map(labels).collect(),
             policies: query.policies.into_iter().filter_map(explain).collect(),
         }
@@ -602,28 +614,33 @@ impl NodeState<'_> {
         };
         let is_tracked = self.mesh.is_tracked();
 
-        let is_stale = |connection: &ServiceConnection| {
-            let SocketTranslation {
-                service: address,
-                service_port: port,
-                backend,
-                backend_port,
-            } = connection.translation;
-            let protocol = connection.protocol;
-            let service = ServiceKey {
-                address,
-                port,
-                protocol,
-                scope: ServiceKey::INTERNAL,
-            };
-            self.datapath.maps().is_stale(
-                &service,
-                backend,
-                backend_port,
-                &events,
-                |backend_address| is_tracked(backend_address.into()),
-            )
-        };
+        let is_stale = |connection| self.is_stale(connection, &events, &is_tracked);
         connections.iter().map(is_stale).collect()
+    }
+
+    fn is_stale(
+        self,
+        connection: &ServiceConnection,
+        events: &BackendEvents,
+        is_tracked: impl FnOnce(IpAddr) -> bool,
+    ) -> bool {
+        let SocketTranslation {
+            service: address,
+            service_port: port,
+            backend,
+            backend_port,
+        } = connection.translation;
+        let service = ServiceKey {
+            address,
+            port,
+            protocol: connection.protocol,
+            scope: ServiceKey::INTERNAL,
+        };
+
+        self.datapath
+            .maps()
+            .is_stale(&service, backend, backend_port, events, |backend_address| {
+                is_tracked(backend_address.into())
+            })
     }
 }

@@ -145,6 +145,8 @@ struct FlowNames {
     addresses: BTreeMap<IpAddr, Arc<AddressName>>,
     node_ports: BTreeMap<(u16, u8), Arc<AddressName>>,
     identities: BTreeMap<IpAddr, u32>,
+    /// See [`Names::unread_pods`](crate::datapath::view::Names::unread_pods).
+    unread_pods: BTreeSet<u32>,
     labels: BTreeMap<u32, Labels>,
     policies: BTreeMap<PolicyLookup, Arc<PolicyExplanation>>,
     encrypted: BTreeSet<IpAddr>,
@@ -582,6 +584,8 @@ impl FlowEndpoint {
         // The identity of a `toFQDNs` selector has no meaning outside this node, so report `world`.
         let identity = if identity >= identity::FIRST_NAME {
             identity::WORLD
+        } else if names.unread_pods.contains(&identity) {
+            names.identities.get(&address).copied().unwrap_or(identity)
         } else {
             identity
         };

@@ -8,10 +8,12 @@ mod first_list;
 mod kept_records;
 
 use std::future::pending;
+use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_kvstore_client::{Feed, FeedEvent, KvClient, Write};
-use tokio::sync::mpsc;
+use landbridge_kvstore_schema::PodSelection;
+use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until};
 use tracing::warn;
@@ -98,16 +100,22 @@ impl StoreEvent {
 }
 
 /// Lists and then watches the store key prefix `PREFIXES[number]`, and sends the resulting events
-/// to the reconciler.
+/// to the reconciler. `selection` limits the pods of other clusters that are delivered.
 pub(crate) async fn run(
     client: KvClient,
     number: usize,
+    selection: Option<watch::Receiver<Arc<PodSelection>>>,
     journal: Journal,
     events: mpsc::Sender<StoreEvent>,
 ) {
+    let prefix = PREFIXES[number];
+    let feed = match selection {
+        Some(selection) => client.feed_with_selection(prefix, selection),
+        None => client.feed(prefix),
+    };
     let mut task = FeedTask {
         number,
-        feed: client.feed(PREFIXES[number]),
+        feed,
         kept: KeptRecords::default(),
         events,
     };

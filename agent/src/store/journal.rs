@@ -21,6 +21,8 @@ use std::future::pending;
 use std::io;
 
 use landbridge_checks::{self as checks, Problem};
+use landbridge_kvstore_client::FeedEvent;
+use landbridge_kvstore_schema::PodSelection;
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 use tracing::warn;
@@ -29,6 +31,9 @@ pub(crate) use self::file::Journal;
 
 use self::file::OpenJournal;
 use super::feeds::{EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
+
+/// The journal entry with the latest pod selection. No store prefix contains this key.
+const POD_SELECTION_KEY: &str = "agent/pod-selection";
 
 /// The task that saves each store change to the journal file before passing it to the reconciler.
 pub(crate) struct JournalWriter {
@@ -108,13 +113,25 @@ impl JournalWriter {
     }
 }
 
+impl Journal {
+    /// Returns which pods of other clusters the saved records include, if the journal says so.
+    pub(super) fn pod_selection(&self) -> Option<PodSelection> {
+        let records = self.read(POD_SELECTION_KEY).ok()??;
+        PodSelection::decode(records.get(POD_SELECTION_KEY)?).ok()
+    }
+}
+
 fn save(
     mut file: OpenJournal,
     events: &[StoreEvent],
     is_complete: bool,
 ) -> io::Result<OpenJournal> {
-    for change in events.iter().filter_map(StoreEvent::change) {
-        file.append(change.key, change.value)?;
+    for event in events {
+        if let Some(change) = event.change() {
+            file.append(change.key, change.value)?;
+        } else if let StoreEvent::Feed(_, FeedEvent::Selected(selection)) = event {
+            file.append(POD_SELECTION_KEY, Some(&selection.encode()))?;
+        }
     }
 
     if is_complete {
@@ -172,6 +189,23 @@ mod tests {
 
     fn keys(journal: &Journal) -> Option<Vec<String>> {
         Some(journal.read("").unwrap()?.into_keys().collect())
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn the_pod_selection_belongs_to_the_records_that_are_saved() {
+        let folder = tempfile::tempdir().unwrap();
+        let journal = Journal::new(folder.path(), "a/a1");
+        let selected = FeedEvent::Selected(PodSelection::default().into());
+
+        let mut first_agent = Pipeline::start(&journal);
+        first_agent.pass(StoreEvent::Feed(0, selected)).await;
+        first_agent.complete().await;
+        assert_eq!(journal.pod_selection(), Some(PodSelection::default()));
+
+        // This agent reads all pods, as an older version does.
+        let mut second_agent = Pipeline::start(&journal);
+        second_agent.complete().await;
+        assert_eq!(journal.pod_selection(), None);
     }
 
     #[tokio::test(flavor = "multi_thread")]

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use landbridge_agent_mesh::PodRecords;
 use landbridge_kvstore_client::{ClientOptions, KvClient, TlsFiles};
 use landbridge_kvstore_schema::{ClusterName, store_name};
 
@@ -24,6 +25,7 @@ pub(crate) struct StoreSettings {
     /// hand or the store has no TLS.
     pub(crate) certificate_source: Option<CertificateSource>,
     pub(super) has_direct_peers: bool,
+    pub(crate) pod_records: PodRecords,
 }
 
 /// The flags for the connection to the store.
@@ -94,6 +96,21 @@ pub(crate) struct StoreArgs {
     /// The node then keeps receiving updates from those clusters while the local apiserver is down.
     #[arg(long)]
     direct_peers: bool,
+
+    /// Which pods of other clusters the node reads. With --direct-peers, it always reads all
+    #[arg(long, value_enum, value_name = "WHICH", default_value_t)]
+    pod_records: PodRecordsFlag,
+}
+
+#[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]
+enum PodRecordsFlag {
+    /// Like `needed` if the other clusters have more than 1,000 nodes, and like `all` otherwise
+    #[default]
+    Auto,
+    /// All pods
+    All,
+    /// Only the pods that the node's policies and traffic need
+    Needed,
 }
 
 impl StoreSettings {
@@ -108,6 +125,14 @@ impl StoreSettings {
                     files,
                 });
 
+        let pod_records = match args.pod_records {
+            // The stores of other clusters send everything anyway.
+            _ if args.direct_peers => PodRecords::All,
+            PodRecordsFlag::Auto => PodRecords::Auto,
+            PodRecordsFlag::All => PodRecords::All,
+            PodRecordsFlag::Needed => PodRecords::Needed,
+        };
+
         Self {
             client: ClientOptions {
                 endpoints: args.kvstore_endpoint,
@@ -117,6 +142,7 @@ impl StoreSettings {
             apiservers_file: args.apiservers_file,
             certificate_source,
             has_direct_peers: args.direct_peers,
+            pod_records,
         }
     }
 

@@ -134,6 +134,9 @@ spec:
             - {name: LANDBRIDGE_AGENT_UPLINK, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             {{- end }}
             - {name: LANDBRIDGE_AGENT_KEY_LIFETIME, value: {{ quote .Values.encryption.keyLifetime }}}
+            {{- with .Values.clustermesh.podRecords }}
+            - {name: LANDBRIDGE_AGENT_POD_RECORDS, value: {{ quote . }}}
+            {{- end }}
             {{- if .Values.encryption.keepAllSessions }}
             - {name: LANDBRIDGE_AGENT_KEEP_ALL_SESSIONS, value: "true"}
             {{- end }}

@@ -33,6 +33,8 @@ pub(super) struct StoreProgress {
     /// store or from the copy that the previous agent saved.
     complete: BTreeSet<usize>,
     phase: Phase,
+    /// Whether the first reconciliation waits for the pods of other clusters that its policies need.
+    awaits_pods: bool,
 }
 
 /// How far a store watch has read since it delivered its initial list of records.
@@ -65,6 +67,7 @@ impl StoreProgress {
             relisting: BTreeSet::new(),
             complete: BTreeSet::new(),
             phase,
+            awaits_pods: false,
         }
     }
 
@@ -172,7 +175,12 @@ impl StoreProgress {
 
     /// Returns whether startup is complete, so that the reconciler may write the BPF maps.
     pub(super) fn is_running(&self) -> bool {
-        self.phase == Phase::Running
+        self.phase == Phase::Running && !self.awaits_pods
+    }
+
+    /// Sets whether the first reconciliation waits for pods of other clusters.
+    pub(super) const fn set_awaits_pods(&mut self, awaits_pods: bool) {
+        self.awaits_pods = awaits_pods;
     }
 
     /// Returns whether every watch has a complete list from the store itself. The copy that the

@@ -244,7 +244,18 @@ struct ClusterMesh {
     alias_cidrs: Vec<String>,
     mcsapi: Switch,
     enable_endpoint_slice_synchronization: bool,
+    #[serde(default)]
+    pod_records: PodRecords,
     apiserver: StoreAccess,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "lowercase")]
+enum PodRecords {
+    #[default]
+    Auto,
+    All,
+    Needed,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
