@@ -1,7 +1,9 @@
 //! Simulated agents: clients that watch what an agent watches, and only count the bytes.
 //!
-//! They write no reports, and have no leases.
+//! They write no reports, and have no leases. Each selects a few pods of every peer, as a real agent
+//! with some traffic and a policy does. A store without selections sends them all pods.
 
+use std::ops::RangeInclusive;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -9,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::{Stream, StreamExt as _, stream};
+use landbridge_kvstore_schema::{PEER_IP_PREFIX, PodSelection};
 use landbridge_pki::Pki;
 use landbridge_pki::user::User;
 use prost::Message as _;
@@ -22,7 +25,7 @@ use crate::etcd::etcdserverpb::watch_request::RequestUnion;
 use crate::etcd::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
-use crate::shape::{NodeId, OWN_CLUSTER, cluster_name};
+use crate::shape::{NodeId, OWN_CLUSTER, PodId, Shape, cluster_name, identity};
 
 /// The prefixes that an agent watches (`agent/src/store/feeds.rs`), without their final slash.
 const PREFIXES: [&str; 6] = [
@@ -37,6 +40,9 @@ const PREFIXES: [&str; 6] = [
 /// How often an agent asks an idle watch for a progress notification.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
+/// The number of pods in the mesh with which each agent's node exchanges traffic.
+const CALLED_POD_COUNT: usize = 200;
+
 /// The agents of the simulated nodes in the real node's cluster. Each has its own certificate and
 /// connection. They disconnect when this is dropped.
 pub struct SimulatedAgents {
@@ -50,7 +56,13 @@ impl SimulatedAgents {
     ///
     /// # Errors
     /// If the CA cannot be read, or the store refuses an agent.
-    pub async fn connect(url: &str, pki_folder: &Path, count: u32) -> Result<Self> {
+    pub async fn connect(
+        url: &str,
+        pki_folder: &Path,
+        count: u32,
+        peer_ids: RangeInclusive<u8>,
+        peers: Shape,
+    ) -> Result<Self> {
         let pki = Pki::load(pki_folder, &cluster_name(OWN_CLUSTER), SystemTime::now())?;
         let mut agents = Self {
             watches: JoinSet::new(),
@@ -66,8 +78,9 @@ impl SimulatedAgents {
             let channel =
                 channel.with_context(|| format!("the agent of {} cannot connect", node.name()))?;
 
+            let selection = selection_of(index, peer_ids.clone(), peers);
             for prefix in PREFIXES {
-                let responses = open_watch(channel.clone(), prefix).await?;
+                let responses = open_watch(channel.clone(), prefix, &selection).await?;
                 let received_bytes = Arc::clone(&agents.received_bytes);
                 agents.watches.spawn(count_bytes(responses, received_bytes));
             }
@@ -97,11 +110,41 @@ async fn connect_as(node: NodeId, url: &str, pki: &Pki) -> Result<Channel> {
     Ok(endpoint.connect().await?)
 }
 
-async fn open_watch(channel: Channel, prefix: &str) -> Result<Streaming<WatchResponse>> {
+/// Returns the pods that an agent needs: some that its node calls, and one workload in all peers
+/// that its policies select. Each agent needs other pods.
+fn selection_of(agent: u32, peer_ids: RangeInclusive<u8>, peers: Shape) -> PodSelection {
+    let mut selection = PodSelection::default();
+    for cluster in peer_ids.clone() {
+        let workload = identity(cluster, agent % peers.identities);
+        selection.add_identity(cluster_name(cluster).as_str(), workload);
+    }
+
+    let mut rng = fastrand::Rng::with_seed(agent.into());
+    let clusters = peer_ids.cycle().take(CALLED_POD_COUNT);
+    for cluster in clusters.filter(|_| peers.pods > 0) {
+        let index = rng.u32(..peers.pods);
+        let address = peers.address_of(PodId { cluster, index });
+        selection.add_address(cluster_name(cluster).as_str(), address.into());
+    }
+    selection
+}
+
+async fn open_watch(
+    channel: Channel,
+    prefix: &str,
+    selection: &PodSelection,
+) -> Result<Streaming<WatchResponse>> {
+    let pod_selection = if PEER_IP_PREFIX.starts_with(prefix) {
+        selection.encode()
+    } else {
+        Vec::new()
+    };
+
     // The character `0` follows the slash in ASCII.
     let create = WatchCreateRequest {
         key: format!("{prefix}/").into(),
         range_end: format!("{prefix}0").into(),
+        pod_selection,
         ..WatchCreateRequest::default()
     };
     let request = WatchRequest {

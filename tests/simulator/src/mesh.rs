@@ -42,6 +42,7 @@ pub struct SimulatedMesh {
     /// The data directory of the real apiserver.
     data_dir: PathBuf,
     credentials: Credentials,
+    peer_ids: RangeInclusive<u8>,
     shape: Shape,
 }
 
@@ -70,7 +71,7 @@ impl SimulatedMesh {
         let runtime = router.inside(Runtime::new)??;
         let credentials = Credentials::generate()?;
         let gateway = gateway_of(&node)?;
-        let starting_peers = SimulatedPeers::start(ids, shape, gateway, &credentials);
+        let starting_peers = SimulatedPeers::start(ids.clone(), shape, gateway, &credentials);
         let peers = router.inside(|| runtime.block_on(starting_peers))??;
         let store =
             router.inside(|| runtime.block_on(connect_as_admin(&store_url, &data_dir)))??;
@@ -84,6 +85,7 @@ impl SimulatedMesh {
             store_url,
             data_dir,
             credentials,
+            peer_ids: ids,
             shape,
         })
     }
@@ -129,7 +131,9 @@ impl SimulatedMesh {
     pub fn connect_agents(&self, count: u32) -> Result<SimulatedAgents> {
         let url = &self.store_url;
         let pki_folder = self.data_dir.join("pki");
-        self.with_store(async |_| SimulatedAgents::connect(url, &pki_folder, count).await)
+        let peer_ids = self.peer_ids.clone();
+        let agents = SimulatedAgents::connect(url, &pki_folder, count, peer_ids, self.shape);
+        self.with_store(async |_| agents.await)
     }
 
     /// Runs `work` on the router, with a client of the real store.

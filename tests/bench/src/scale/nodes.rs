@@ -31,7 +31,7 @@ const HANDSHAKES: Metric = Metric::relative("handshakes for a new key", "packets
 const HANDSHAKE_WAIT: Metric =
     Metric::for_information("longest wait of a handshake in the simulator", "ms");
 const PACKETS_AT_REST: Metric =
-    Metric::relative("packets at rest, besides those of pods", "1/s", 0.1, 100.0);
+    Metric::relative("idle packet rate without pod traffic", "1/s", 0.1, 100.0);
 const CPU_AT_REST: Metric = Metric::relative(
     "CPU of agent and WireGuard at rest",
     "% of a core",
