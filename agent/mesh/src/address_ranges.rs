@@ -26,7 +26,10 @@ impl Range {
     }
 
     pub(crate) fn prefix(prefix: IpPrefix) -> Self {
-        let key = cidr_key(prefix);
+        Self::of_key(cidr_key(prefix))
+    }
+
+    pub(crate) fn of_key(key: CidrKey) -> Self {
         let first = u128::from_be_bytes(key.address.0);
         let host_bits = u128::BITS - key.prefix_len;
         Self {

@@ -107,7 +107,7 @@ pub struct EncryptedNode {
     pub router: Option<IpAddr>,
     pub keys: Option<NodeKeys>,
     /// The node's possible WireGuard endpoints, in the order in which to try them. Never empty.
-    pub endpoints: Vec<SocketAddr>,
+    pub endpoints: Box<[SocketAddr]>,
 }
 
 impl EncryptedNode {

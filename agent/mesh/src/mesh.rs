@@ -607,7 +607,7 @@ impl Mesh {
 
     /// Returns this node's record from the store, if the record is known.
     pub fn own_node(&self) -> Option<&Node> {
-        self.records.own.nodes().get(&self.local.node)
+        self.records.own.original_node(&self.local.node)
     }
 
     /// Returns this node's name and addresses, or `None` if its record is missing or has no usable
@@ -619,8 +619,11 @@ impl Mesh {
 
     /// Returns all other nodes, except for nodes without a usable, unique address. The nodes of this
     /// cluster come first, followed by the other clusters in name order.
-    pub fn remote_nodes(&self) -> Vec<MeshNode> {
-        self.other_nodes(&self.current_topology())
+    pub fn remote_nodes(&self) -> Vec<Arc<MeshNode>> {
+        let topology = self.current_topology();
+        let nodes = topology.shared_nodes();
+        nodes
+            .filter(|node| !self.local.is_this_node(&node.name))
             .cloned()
             .collect()
     }
@@ -805,22 +808,17 @@ impl Mesh {
 
     /// Computes the topology from the node records of all clusters, starting with this node.
     fn topology(&self) -> Topology {
-        let nodes = self.clusters().flat_map(|(cluster, records)| {
-            records
-                .nodes()
-                .values()
-                .filter_map(move |node| Some((cluster, records.id()?, node)))
-        });
+        let own_record = self.records.own.nodes().get_key_value(&self.local.node);
+        let this_node = own_record.map(|(name, record)| (&self.local.cluster, name, record.node()));
 
-        let is_this_node = |cluster: &ClusterName, node: &Node| {
-            *cluster == self.local.cluster && node.name == self.local.node
-        };
-        let this_node = self
-            .own_node()
-            .map(|node| (&self.local.cluster, self.local.id, node));
-        let nodes = this_node
-            .into_iter()
-            .chain(nodes.filter(|(cluster, _, node)| !is_this_node(cluster, node)));
+        let all_nodes = self.clusters().flat_map(|(cluster, records)| {
+            let nodes = records.nodes().iter();
+            nodes.map(move |(name, record)| (cluster, name, record.node()))
+        });
+        let other_nodes = all_nodes.filter(|(cluster, name, _)| {
+            **cluster != self.local.cluster || **name != self.local.node
+        });
+        let nodes = this_node.into_iter().chain(other_nodes);
 
         // If this node has no IPv4 address, its tunnels must use the IPv6 addresses of other nodes.
         let prefers_ipv6 = self.this_node().is_some_and(|node| node.underlay.is_ipv6());

@@ -17,12 +17,13 @@ use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
     ClusterId, ClusterService, Identity, IpIdentityPair, IpOrPrefix, IpPrefix, Keyspace, Kind,
-    Labels, LandbridgeRecord, Layout, NamedPort, NamespacedName, Node, NumericIdentity, ObjectName,
-    Origin, RecordError, RecordName,
+    Labels, LandbridgeRecord, NamedPort, NamespacedName, Node, NumericIdentity, ObjectName, Origin,
+    RecordError, RecordName,
 };
 
 pub(crate) use self::remote_service::RemoteService;
 use crate::address_ranges::{Blocks, Range, Ranges};
+use crate::nodes::topology::NodeRecord;
 
 /// The nodes, identities, IPs and services that one cluster publishes in the store. These records
 /// are decoded once the cluster ID is known.
@@ -30,7 +31,7 @@ use crate::address_ranges::{Blocks, Range, Ranges};
 pub(crate) struct Records {
     keyspace: Keyspace,
     id: Option<ClusterId>,
-    nodes: BTreeMap<ObjectName, Node>,
+    nodes: BTreeMap<ObjectName, NodeRecord>,
     identities: BTreeMap<NumericIdentity, Labels>,
     ips: BTreeMap<IpOrPrefix, IpOwner>,
     /// The named ports and labels last seen for each identity, so that its pods can share one copy.
@@ -88,8 +89,13 @@ impl Records {
         self.id
     }
 
-    pub(crate) const fn nodes(&self) -> &BTreeMap<ObjectName, Node> {
+    pub(crate) const fn nodes(&self) -> &BTreeMap<ObjectName, NodeRecord> {
         &self.nodes
+    }
+
+    /// Returns the whole record of a node, with its labels. Only the own cluster's are kept.
+    pub(crate) fn original_node(&self, name: &ObjectName) -> Option<&Node> {
+        self.nodes.get(name)?.original()
     }
 
     pub(crate) const fn identities(&self) -> &BTreeMap<NumericIdentity, Labels> {
@@ -220,12 +226,9 @@ impl Records {
     ) -> Result<(), RecordError> {
         match name {
             RecordName::Node(node) => {
-                let mut record = Node::decode(origin, node, value)?;
-                // Labels are most of a record's memory, and only those of own nodes are used.
-                if self.keyspace.layout == Layout::Cache {
-                    record.labels = BTreeMap::new();
-                }
-                self.nodes.insert(node.clone(), record);
+                let record = Node::decode(origin, node, value)?;
+                self.nodes
+                    .insert(node.clone(), NodeRecord::new(origin, record));
             }
             RecordName::Identity(number) => {
                 let identity = Identity::decode(origin, *number, value)?;
@@ -330,7 +333,8 @@ impl Records {
             keyspace: self.keyspace.clone(),
             cluster_id,
         };
-        let nodes = std::mem::take(&mut self.nodes).into_values();
+        let nodes = std::mem::take(&mut self.nodes).into_iter();
+        let nodes = nodes.map(|(name, node)| node.into_record(name));
         values.extend(nodes.map(|node| (node.record_name(), node.encode(&origin))));
 
         let identities = std::mem::take(&mut self.identities).into_iter();

@@ -766,7 +766,7 @@ impl<'a> Services<'a> {
     }
 
     fn place(&self) -> Place<'a> {
-        let node = self.own.nodes().get(&self.local.node);
+        let node = self.own.original_node(&self.local.node);
         let zone = node
             .and_then(|node| node.labels.get(ZONE_LABEL))
             .map(String::as_str);

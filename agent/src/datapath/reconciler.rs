@@ -922,7 +922,7 @@ impl Reconciler {
 
     /// Updates the kernel's routing table, but skips the routes to nodes that have not changed.
     async fn write_changed_routes(&mut self, nodes: &[NodeChange]) {
-        let present: Vec<MeshNode> = nodes.iter().filter_map(|node| node.after.clone()).collect();
+        let present: Vec<_> = nodes.iter().filter_map(|node| node.after.clone()).collect();
         let cidrs: BTreeSet<_> = nodes
             .iter()
             .flat_map(NodeChange::versions)
@@ -944,7 +944,7 @@ impl Reconciler {
         )
     }
 
-    fn routes_with(&self, remote_nodes: Option<&[MeshNode]>) -> RouteTable {
+    fn routes_with(&self, remote_nodes: Option<&[Arc<MeshNode>]>) -> RouteTable {
         let Some(cidr) = self.endpoints.network().cidr() else {
             return RouteTable::new();
         };

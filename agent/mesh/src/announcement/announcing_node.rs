@@ -147,7 +147,7 @@ impl Services<'_> {
             let is_unreachable =
                 !self.local.is_this_node(node) && !self.reachability.is_reachable(node);
             let is_drained = self.traffic.share(name, cluster, Some(&node.node)) == 0;
-            let record = self.own.nodes().get(&node.node);
+            let record = self.own.original_node(&node.node);
             let is_excluded = record.is_some_and(|record| record.labels.contains_key(EXCLUDED));
             Some(Rank {
                 is_unreachable,

@@ -14,7 +14,7 @@ use super::hosts::KUBERNETES_API;
 use super::{BlockUsers, Mesh, Peer};
 use crate::ApplyError;
 use crate::address_ranges::Range;
-use crate::nodes::topology::{Claim, MeshNode, Topology};
+use crate::nodes::topology::{Claim, NodeRecord, Topology};
 use crate::records::{Records, own_record, set_record};
 
 /// The prefixes of the store keys that agents read.
@@ -534,8 +534,8 @@ impl Mesh {
                 .records
                 .own
                 .nodes()
-                .values()
-                .map(|node| (&self.local.cluster, self.local.id, node));
+                .iter()
+                .map(|(name, record)| (&self.local.cluster, name, record.node()));
             let prefers_ipv6 = false;
             Topology::new(
                 &self.local.cluster,
@@ -569,9 +569,9 @@ impl Mesh {
         match (name, self.records.peers.get(cluster)) {
             (RecordName::Ip(ip), _) => vec![*ip],
             (RecordName::Node(node), Some(Peer { records, .. })) => records
-                .id()
-                .zip(records.nodes().get(node))
-                .and_then(|(id, node)| MeshNode::new(cluster, id, node))
+                .nodes()
+                .get(node)
+                .and_then(NodeRecord::node)
                 .map(|node| node.claims().collect())
                 .unwrap_or_default(),
             (RecordName::Service(service), Some(Peer { records, .. })) => records

@@ -77,18 +77,9 @@ impl Mesh {
             .map(|claim| claim.covered())
             .collect();
         let claims: Ranges<()> = claims.into_iter().map(Range::prefix).collect();
-        let mut affected_nodes: Vec<&MeshNode> = Vec::new();
-        for cluster in self.encryption.clusters.keys() {
-            let translation = topology.translation(cluster);
-            affected_nodes.extend(topology.nodes_of(cluster).filter(|node| {
-                let real_ip = translation.to_real(node.node_ip);
-                let mut endpoints = node.endpoints.iter();
-                endpoints.any(|endpoint| claims.contains(endpoint.ip()))
-                    || (real_ip != node.underlay && claims.contains(real_ip))
-            }));
-        }
+        let affected_nodes = topology.nodes_with_endpoint_in(&claims);
 
-        let changed_nodes = changes.iter().filter_map(|change| change.after.as_ref());
+        let changed_nodes = changes.iter().filter_map(|change| change.after.as_deref());
         for node in changed_nodes.chain(affected_nodes) {
             if let Some(encrypted) = self.wireguard_peer(&topology, this_node.as_ref(), node) {
                 nodes.insert(node.name.clone(), encrypted);
@@ -126,7 +117,7 @@ impl Mesh {
         }
 
         let endpoints = self.wireguard_endpoints(topology, node)?;
-        Some(self.encrypted_node(this_node, node, endpoints))
+        Some(self.encrypted_node(this_node, node, &endpoints))
     }
 
     /// Returns the clusters that are too large for this node to probe all of their nodes.
@@ -195,7 +186,7 @@ impl Mesh {
         &self,
         this_node: Option<&MeshNode>,
         node: &MeshNode,
-        endpoints: Vec<SocketAddr>,
+        endpoints: &[SocketAddr],
     ) -> EncryptedNode {
         // Choose addresses in an IP family that both nodes have: the local source IP of tunnel
         // packets, and the remote node's IP inside the tunnel (its router address).
@@ -221,7 +212,7 @@ impl Mesh {
             source,
             router: node.routers.iter().copied().find(is_family_shared),
             keys: node.keys,
-            endpoints,
+            endpoints: endpoints.into(),
         }
     }
 
@@ -275,7 +266,7 @@ impl Mesh {
                     .iter()
                     .any(|store| cidr.contains(store.ip()))
         };
-        let has_node = |range| topology.nodes().any(|node| overlaps(node, range));
+        let has_node = |key| topology.nodes_in(Range::of_key(key)).next().is_some();
         self.encryption
             .update_guarded(self.traffic.now(), is_needed, has_node);
 

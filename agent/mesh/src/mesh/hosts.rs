@@ -107,7 +107,7 @@ impl Mesh {
         let local_entries =
             self.with_numbers(topology.local_nodes())
                 .filter_map(|(number, node)| {
-                    let record = self.records.own.nodes().get(&node.name.node);
+                    let record = self.records.own.original_node(&node.name.node);
                     let has_policy =
                         record.is_some_and(|record| self.policies.select_node(&record.labels));
                     // The map entry sends pod traffic through the tunnel. Only the node IP needs

@@ -20,6 +20,7 @@ mod parts;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use landbridge_bpf_maps::{Address, CidrKey, Endpoint, IpcacheEntry};
 use landbridge_kvstore_schema::{
@@ -51,14 +52,14 @@ pub struct Pass {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NodeChange {
     pub name: NodeRef,
-    pub before: Option<MeshNode>,
-    pub after: Option<MeshNode>,
+    pub before: Option<Arc<MeshNode>>,
+    pub after: Option<Arc<MeshNode>>,
 }
 
 impl NodeChange {
     /// Returns the old and the new version of a changed node, skipping a version that is absent.
     pub fn versions(&self) -> impl Iterator<Item = &MeshNode> {
-        self.before.iter().chain(&self.after)
+        self.before.iter().chain(&self.after).map(Arc::as_ref)
     }
 }
 

@@ -15,12 +15,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 
 use landbridge_kvstore_schema::{
-    AddressType, Alias, ClusterId, ClusterName, IpOrPrefix, IpPrefix, Node, NodeKeys, ObjectName,
-    Translation, tunnel_address,
+    AddressType, Alias, ClusterId, ClusterName, IpOrPrefix, IpPrefix, Layout, Node, NodeAddress,
+    NodeKeys, ObjectName, Origin, Translation, tunnel_address,
 };
 
 use crate::Problem;
-use crate::address_ranges::{Range, Ranges};
+use crate::address_ranges::{Blocks, Range, Ranges};
 use crate::names::{AddressOwner, NodeRef};
 
 /// The offset of a node's router address in its pod CIDR.
@@ -29,6 +29,9 @@ const ROUTER_OFFSET: u128 = 1;
 const HEALTH_OFFSET: u128 = 2;
 
 /// A node of any cluster in the mesh, with the addresses and keys needed to reach it and its pods.
+///
+/// Every agent keeps one for each node of the mesh, so the lists have no spare capacity, and the
+/// parts of the agent share one copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeshNode {
     pub name: NodeRef,
@@ -41,20 +44,20 @@ pub struct MeshNode {
     /// [tunnel addresses](tunnel_address).
     pub underlay: IpAddr,
     /// The node's addresses of the Kubernetes type `InternalIP`.
-    pub internal: Vec<IpAddr>,
-    pub pod_cidrs: Vec<IpPrefix>,
+    pub internal: Box<[IpAddr]>,
+    pub pod_cidrs: Box<[IpPrefix]>,
     /// The gateway addresses of the node's pods, one for each IP family with a pod CIDR.
-    pub routers: Vec<IpAddr>,
+    pub routers: Box<[IpAddr]>,
     /// Addresses that answer health probes, one for each IP family with a pod CIDR. IPv4 comes first. Without any pod CIDR,
     /// these are internal addresses.
-    pub health: Vec<IpAddr>,
+    pub health: Box<[IpAddr]>,
     /// Whether the node appears to run Cilium, which allocates arbitrary router and health
     /// addresses. Landbridge uses fixed offsets in the pod CIDR.
     pub is_cilium: bool,
     /// The node's public WireGuard keys.
     pub keys: Option<NodeKeys>,
     /// The WireGuard endpoints from the node's record. See [`Node::wireguard_endpoints`].
-    pub endpoints: Vec<SocketAddr>,
+    pub endpoints: Box<[SocketAddr]>,
     /// Whether the node's cluster has made it a border node.
     pub is_border: bool,
 }
@@ -110,15 +113,55 @@ impl MeshNode {
             cluster_id,
             node_ip,
             underlay: node_ip,
-            routers,
-            health,
+            routers: routers[..].into(),
+            health: health[..].into(),
             is_cilium,
-            internal,
-            pod_cidrs,
+            internal: internal[..].into(),
+            pod_cidrs: pod_cidrs[..].into(),
             keys: node.wireguard_keys(),
             endpoints: node.wireguard_endpoints().collect(),
             is_border: node.is_border(),
         })
+    }
+
+    /// Returns a store record from which [`MeshNode::new`] builds this node again.
+    pub(crate) fn record(&self) -> Node {
+        let mut record = Node::new(self.name.node.clone());
+        let mut add_address = |address_type, ip| {
+            record.addresses.push(NodeAddress { address_type, ip });
+        };
+
+        for ip in &self.internal {
+            add_address(AddressType::InternalIp, *ip);
+        }
+        if self.internal.is_empty() {
+            add_address(AddressType::ExternalIp, self.node_ip);
+        }
+        for ip in &self.routers {
+            add_address(AddressType::CiliumInternalIp, *ip);
+        }
+
+        for cidr in &self.pod_cidrs {
+            match cidr {
+                IpPrefix::V4(cidr) => record.ipv4_pod_cidrs.push(*cidr),
+                IpPrefix::V6(cidr) => record.ipv6_pod_cidrs.push(*cidr),
+            }
+        }
+        for ip in &self.health {
+            match ip {
+                IpAddr::V4(ip) => record.ipv4_health = Some(*ip),
+                IpAddr::V6(ip) => record.ipv6_health = Some(*ip),
+            }
+        }
+
+        if let Some(keys) = self.keys {
+            record.set_wireguard_keys(keys);
+        }
+        record.set_wireguard_endpoints(&self.endpoints);
+        if self.is_border {
+            record.mark_as_border();
+        }
+        record
     }
 
     /// Returns the node's own addresses in the pod network: its router and health addresses.
@@ -161,7 +204,7 @@ impl MeshNode {
     /// Returns the destinations for which other nodes need a route into the tunnel: the pod CIDRs,
     /// and the node IPs if they are aliases.
     pub fn tunneled_prefixes(&self) -> Vec<IpPrefix> {
-        let mut prefixes = self.pod_cidrs.clone();
+        let mut prefixes = self.pod_cidrs.to_vec();
         if self.has_tunnel_address() {
             prefixes.extend(self.node_ips().map(IpPrefix::host));
         }
@@ -222,6 +265,45 @@ pub(crate) fn is_unicast(ip: IpAddr) -> bool {
     !(is_special || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast())
 }
 
+/// What an agent keeps of the store record of a node.
+#[derive(Clone, Debug)]
+pub(crate) struct NodeRecord {
+    node: Option<Arc<MeshNode>>,
+    /// The whole record with its labels, which is kept only for the nodes of this cluster.
+    original: Option<Box<Node>>,
+}
+
+impl NodeRecord {
+    pub(crate) fn new(origin: &Origin, record: Node) -> Self {
+        let node = MeshNode::new(&origin.keyspace.cluster, origin.cluster_id, &record);
+        let is_of_peer = origin.keyspace.layout == Layout::Cache;
+
+        Self {
+            node: node.map(Arc::new),
+            original: (!is_of_peer).then(|| Box::new(record)),
+        }
+    }
+
+    /// Returns the node, or `None` if it has no usable address.
+    pub(crate) const fn node(&self) -> Option<&Arc<MeshNode>> {
+        self.node.as_ref()
+    }
+
+    /// Returns the whole record, or `None` for the node of a peer.
+    pub(crate) fn original(&self) -> Option<&Node> {
+        self.original.as_deref()
+    }
+
+    /// Returns a store record that has the same meaning for an agent as the original.
+    pub(crate) fn into_record(self, name: ObjectName) -> Node {
+        match (self.original, self.node) {
+            (Some(original), _) => *original,
+            (None, Some(node)) => node.record(),
+            (None, None) => Node::new(name),
+        }
+    }
+}
+
 /// The nodes of all clusters, indexed by name and by address. Nodes that have no usable address or
 /// that lose an address conflict are ignored.
 #[derive(Clone, Debug)]
@@ -237,6 +319,9 @@ pub(crate) struct Topology {
     nodes: BTreeMap<ClusterName, BTreeMap<ObjectName, Arc<MeshNode>>>,
     /// Maps each pod CIDR and node IP to the node that owns it.
     ranges: Ranges<Arc<MeshNode>>,
+    /// For each cluster, the address blocks with the [endpoint IPs](Topology::endpoint_ips) of its
+    /// nodes.
+    endpoint_blocks: BTreeMap<ClusterName, Blocks>,
     /// The nodes that are ignored because they have no usable address or lost an address conflict.
     ignored: BTreeSet<NodeRef>,
     ignored_claims: Ranges<()>,
@@ -256,13 +341,14 @@ impl Topology {
     /// Builds the topology from `nodes`, given in order of precedence. A node is ignored and
     /// reported if it has no address, or if its addresses belong to an earlier node or to `services`.
     ///
+    /// Each item has the node's cluster and name, and the node unless it lacks a usable address.
     /// With `prefers_ipv6`, tunnels end at an IPv6 address of a node, if it has one.
     pub(crate) fn new<'a>(
         local: &ClusterName,
         prefers_ipv6: bool,
         translations: BTreeMap<ClusterName, Translation>,
         services: impl Iterator<Item = IpAddr>,
-        nodes: impl Iterator<Item = (&'a ClusterName, ClusterId, &'a Node)>,
+        nodes: impl Iterator<Item = (&'a ClusterName, &'a ObjectName, Option<&'a Arc<MeshNode>>)>,
     ) -> Self {
         let mut topology = Self {
             local: local.clone(),
@@ -271,25 +357,26 @@ impl Topology {
             translations,
             nodes: BTreeMap::new(),
             ranges: Ranges::default(),
+            endpoint_blocks: BTreeMap::new(),
             ignored: BTreeSet::new(),
             ignored_claims: Ranges::default(),
             problems: Vec::new(),
         };
 
         let mut ignored_claims = Vec::new();
-        for (cluster, cluster_id, record) in nodes {
+        for (cluster, node_name, node) in nodes {
             let name = || NodeRef {
                 cluster: cluster.clone(),
-                node: record.name.clone(),
+                node: node_name.clone(),
             };
-            let Some(node) = MeshNode::new(cluster, cluster_id, record) else {
+            let Some(node) = node else {
                 topology.ignored.insert(name());
                 topology
                     .problems
                     .push(Problem::NodeWithoutAddress { node: name() });
                 continue;
             };
-            if let Some((address, owner)) = topology.taken_claim(&node) {
+            if let Some((address, owner)) = topology.taken_claim(node) {
                 topology.ignored.insert(name());
                 ignored_claims.extend(node.ranges());
                 topology.problems.push(Problem::NodeClaim {
@@ -298,7 +385,7 @@ impl Topology {
                     owner,
                 });
             } else {
-                topology.insert(node);
+                topology.insert(Arc::clone(node));
             }
         }
 
@@ -313,7 +400,7 @@ impl Topology {
     /// [rebuild](Self::new) the topology. Nodes that are not in `records` are never modified.
     pub(crate) fn replace_nodes(
         &mut self,
-        records: &[(&NodeRef, Option<(ClusterId, &Node)>)],
+        records: &[(&NodeRef, Option<&NodeRecord>)],
     ) -> Option<()> {
         // Remove all changed nodes first, because addresses may have moved between them.
         for (name, _) in records {
@@ -328,15 +415,12 @@ impl Topology {
             }
         }
 
-        for (name, record) in records {
-            let Some((cluster_id, record)) = record else {
-                continue;
-            };
-            let node = MeshNode::new(&name.cluster, *cluster_id, record)?;
-            if self.is_contested(&node) || self.taken_claim(&node).is_some() {
+        for record in records.iter().filter_map(|(_, record)| *record) {
+            let node = record.node()?;
+            if self.is_contested(node) || self.taken_claim(node).is_some() {
                 return None;
             }
-            self.insert(node);
+            self.insert(Arc::clone(node));
         }
         Some(())
     }
@@ -374,23 +458,30 @@ impl Topology {
         })
     }
 
-    fn insert(&mut self, mut node: MeshNode) {
-        if self.prefers_ipv6 {
-            let ipv6 = node.internal.iter().copied().find(IpAddr::is_ipv6);
-            node.node_ip = ipv6.unwrap_or(node.node_ip);
-        }
-
-        let NodeRef {
-            cluster,
-            node: name,
-        } = &node.name;
-        node.underlay = if self.translation(cluster).uses_tunnel_addresses {
-            tunnel_address(cluster, name).into()
+    fn insert(&mut self, mut node: Arc<MeshNode>) {
+        let ipv6 = node.internal.iter().copied().find(IpAddr::is_ipv6);
+        let node_ip = match ipv6 {
+            Some(ipv6) if self.prefers_ipv6 => ipv6,
+            _ => node.node_ip,
+        };
+        let underlay = if self.translation(&node.name.cluster).uses_tunnel_addresses {
+            tunnel_address(&node.name.cluster, &node.name.node).into()
         } else {
-            node.node_ip
+            node_ip
         };
 
-        let node = Arc::new(node);
+        // Most nodes are used as they were published, and need no copy.
+        if node_ip != node.node_ip || underlay != node.underlay {
+            let copy = Arc::make_mut(&mut node);
+            copy.node_ip = node_ip;
+            copy.underlay = underlay;
+        }
+
+        for ip in self.endpoint_ips(&node) {
+            let blocks = self.endpoint_blocks.entry(node.name.cluster.clone());
+            blocks.or_insert_with(Blocks::new).insert(ip);
+        }
+
         // A node's address ranges may repeat or nest, and `insert_if_free` skips a range that
         // overlaps an existing one. Insert the largest first, so that every address of the node can
         // be looked up.
@@ -410,7 +501,33 @@ impl Topology {
         for range in node.ranges() {
             self.ranges.remove(range);
         }
+
+        for ip in self.endpoint_ips(&node) {
+            if let Some(blocks) = self.endpoint_blocks.get_mut(&name.cluster) {
+                blocks.remove(ip);
+            }
+        }
         Some(node)
+    }
+
+    /// Returns the IPs at which WireGuard may try to reach `node`, and that another node could own:
+    /// the published endpoints, and the real node IP unless tunnels end there.
+    fn endpoint_ips<'a>(&self, node: &'a MeshNode) -> impl Iterator<Item = IpAddr> + use<'a> {
+        let real_ip = self.translation(&node.name.cluster).to_real(node.node_ip);
+        let published = node.endpoints.iter().map(SocketAddr::ip);
+        published.chain((real_ip != node.underlay).then_some(real_ip))
+    }
+
+    /// Returns the nodes with an [endpoint IP](Topology::endpoint_ips) in `ranges`.
+    pub(crate) fn nodes_with_endpoint_in(
+        &self,
+        ranges: &Ranges<()>,
+    ) -> impl Iterator<Item = &MeshNode> {
+        let clusters = self.endpoint_blocks.iter();
+        clusters
+            .filter(|(_, blocks)| blocks.may_overlap(ranges))
+            .flat_map(|(cluster, _)| self.nodes_of(cluster))
+            .filter(|node| self.endpoint_ips(node).any(|ip| ranges.contains(ip)))
     }
 
     /// Returns the owner of an address in `range` that prevents a new node of `cluster` from using
@@ -445,12 +562,21 @@ impl Topology {
 
     /// Returns all usable nodes: first the local cluster's nodes, then the others in name order.
     pub(crate) fn nodes(&self) -> impl Iterator<Item = &MeshNode> {
+        self.shared_nodes().map(Arc::as_ref)
+    }
+
+    /// Like [`Topology::nodes`], for callers that keep the nodes.
+    pub(crate) fn shared_nodes(&self) -> impl Iterator<Item = &Arc<MeshNode>> {
+        let local = self.nodes.get_key_value(&self.local);
         let others = self
             .nodes
             .iter()
             .filter(|(cluster, _)| **cluster != self.local);
-        self.local_nodes()
-            .chain(others.flat_map(|(_, nodes)| nodes.values().map(Arc::as_ref)))
+
+        local
+            .into_iter()
+            .chain(others)
+            .flat_map(|(_, nodes)| nodes.values())
     }
 
     /// Returns the nodes of the local cluster, except for nodes without a usable, unique address.
@@ -471,10 +597,12 @@ impl Topology {
     }
 
     pub(crate) fn node(&self, name: &NodeRef) -> Option<&MeshNode> {
-        self.nodes
-            .get(&name.cluster)?
-            .get(&name.node)
-            .map(Arc::as_ref)
+        self.shared_node(name).map(Arc::as_ref)
+    }
+
+    /// Like [`Topology::node`], for callers that keep the node.
+    pub(crate) fn shared_node(&self, name: &NodeRef) -> Option<&Arc<MeshNode>> {
+        self.nodes.get(&name.cluster)?.get(&name.node)
     }
 
     /// Returns the nodes with an address or a pod CIDR in `range`. A node appears once per match.

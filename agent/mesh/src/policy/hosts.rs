@@ -55,7 +55,7 @@ impl Policies {
     /// Returns the identity and labels from which this node's host firewall rules are computed, or
     /// `None` if no host policy selects the node.
     pub(super) fn host_subject(&self, context: &PolicyContext<'_>) -> Option<Subject> {
-        let node = context.records.nodes().get(&context.local.node);
+        let node = context.records.original_node(&context.local.node);
         let no_labels = BTreeMap::new();
         let labels = node.map_or(&no_labels, |node| &node.labels);
         self.select_node(labels).then(|| Subject {

@@ -84,7 +84,7 @@ mod tests {
         let underlay = IpAddr::V4(Ipv4Addr::new(172, 30, 1, last));
         MeshNode {
             keys: None,
-            endpoints: Vec::new(),
+            endpoints: Box::default(),
             is_border: false,
             name: NodeRef {
                 cluster: cluster.parse().unwrap(),
@@ -93,10 +93,10 @@ mod tests {
             cluster_id: ClusterId::new(1, MaxClusters::default()).unwrap(),
             node_ip: underlay,
             underlay,
-            internal: vec![underlay, IpAddr::V6("fd30:1::1".parse().unwrap())],
-            pod_cidrs: Vec::new(),
-            routers: Vec::new(),
-            health: Vec::new(),
+            internal: Box::new([underlay, IpAddr::V6("fd30:1::1".parse().unwrap())]),
+            pod_cidrs: Box::default(),
+            routers: Box::default(),
+            health: Box::default(),
             is_cilium: false,
         }
     }

@@ -70,7 +70,7 @@ fn a_plan_for_a_kernel_without_ipv6_keeps_the_nodes_of_other_clusters() {
         source: Some(source),
         router: None,
         keys: None,
-        endpoints: Vec::new(),
+        endpoints: Box::default(),
     };
     let plan = EncryptionPlan {
         tunnel_address: Some(tunnel_address),

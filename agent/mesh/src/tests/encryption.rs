@@ -59,10 +59,10 @@ impl Node {
             current: key(*current),
             next: keys.get(1).copied().map(key),
         });
-        let endpoints = vec![
+        let endpoints = Box::new([
             SocketAddr::new(address(node), 1),
             SocketAddr::new(address(node), 2),
-        ];
+        ]);
         self.plan
             .clusters
             .insert(name(node).cluster, EncryptionMode::On);
@@ -281,7 +281,7 @@ fn a_direct_session_moves_to_the_forwarder_only_when_that_has_a_path() {
     node.shake_hands(2);
     node.step(0);
 
-    node.plan.nodes.get_mut(&name("b1")).unwrap().endpoints = vec![forwarder];
+    node.plan.nodes.get_mut(&name("b1")).unwrap().endpoints = Box::new([forwarder]);
     assert_eq!(node.step(10_000), []);
 
     let routes = &mut node.routes.0;
@@ -315,7 +315,7 @@ fn sessions_move_to_the_forwarder_once_it_is_ready_and_only_a_few_at_a_time() {
     for number in numbers.clone() {
         node.shake_hands(number);
         let planned = node.plan.nodes.get_mut(&name(&format!("b{number}")));
-        planned.unwrap().endpoints = vec![loopback(number)];
+        planned.unwrap().endpoints = Box::new([loopback(number)]);
     }
     let mut moved_after_step = |routes: &ForwardedRoutes| {
         node.routes = routes.clone();

@@ -7,7 +7,8 @@ use landbridge_bpf_maps::{
     identity as reserved,
 };
 use landbridge_kvstore_schema::{
-    AddressType, Kind, LandbridgeRecord, Node, NodeAddress, Policy, Selector, ServiceCidrs,
+    AddressType, Kind, LandbridgeRecord, Node, NodeAddress, NodeKeys, Policy, PublicKey, Selector,
+    ServiceCidrs,
 };
 
 use super::fixture::*;
@@ -221,12 +222,75 @@ fn router_and_health_addresses_must_be_in_the_pod_cidr() {
             routers,
             health,
             ..
-        } = found;
+        } = &**found;
         assert_eq!(*underlay, ip("172.30.2.9"));
         assert_eq!(
             (&routers[..], &health[..]),
             (&[ip(expected.0)][..], &[ip(expected.1)][..])
         );
+    }
+}
+
+/// The records of a peer are encoded and decoded again whenever its cluster ID changes.
+#[test]
+fn a_node_is_restored_from_the_parts_of_its_record_that_are_kept() {
+    let address = |address_type, text| NodeAddress {
+        address_type,
+        ip: ip(text),
+    };
+    let dual_stack = Node {
+        addresses: vec![
+            address(AddressType::InternalIp, "fd30::9"),
+            address(AddressType::InternalIp, "172.30.2.9"),
+            address(AddressType::ExternalIp, "192.0.2.9"),
+        ],
+        ipv4_pod_cidrs: vec![
+            "10.2.9.0/24".parse().unwrap(),
+            "10.2.8.0/24".parse().unwrap(),
+        ],
+        ipv6_pod_cidrs: vec!["fd10:2:9::/64".parse().unwrap()],
+        ..bare_node("b9")
+    };
+    let external = Node {
+        addresses: vec![address(AddressType::ExternalIp, "192.0.2.9")],
+        ..dual_stack.clone()
+    };
+    let chained = Node {
+        addresses: dual_stack.addresses.clone(),
+        ipv4_health: "172.30.2.9".parse().ok(),
+        ..bare_node("b9")
+    };
+    let cilium_health = Node {
+        ipv4_health: "10.2.9.77".parse().ok(),
+        ..dual_stack.clone()
+    };
+
+    let mut cilium_router = dual_stack.clone();
+    cilium_router
+        .addresses
+        .push(address(AddressType::CiliumInternalIp, "10.2.8.201"));
+
+    let mut border = dual_stack.clone();
+    border.mark_as_border();
+    border.set_wireguard_endpoints(&["192.0.2.9:4000".parse().unwrap()]);
+    border.set_wireguard_keys(NodeKeys {
+        current: PublicKey([1; 32]),
+        next: Some(PublicKey([2; 32])),
+    });
+
+    let origin = origin("b");
+    let build =
+        |record: &Node| MeshNode::new(&origin.keyspace.cluster, origin.cluster_id, record).unwrap();
+    for record in [
+        dual_stack,
+        external,
+        chained,
+        cilium_health,
+        cilium_router,
+        border,
+    ] {
+        let node = build(&record);
+        assert_eq!(build(&node.record()), node);
     }
 }
 

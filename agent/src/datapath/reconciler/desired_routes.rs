@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use landbridge_agent_mesh::{Encryption, MeshNode, PathMtus};
 use landbridge_kvstore_schema::IpPrefix;
@@ -17,7 +18,7 @@ const MIN_IPV6_MTU: u32 = 1280;
 /// The remote nodes, and the settings that determine the routes to their pods.
 #[derive(Clone, Copy)]
 pub(super) struct RemoteNodes<'a> {
-    pub(super) nodes: &'a [MeshNode],
+    pub(super) nodes: &'a [Arc<MeshNode>],
     /// The ranges whose addresses are unreachable, unless they have a route to a node.
     pub(super) unroutable: &'a [IpPrefix],
     pub(super) mtus: &'a PathMtus,
@@ -182,7 +183,7 @@ mod tests {
     fn remote_node() -> MeshNode {
         MeshNode {
             keys: None,
-            endpoints: Vec::new(),
+            endpoints: Box::default(),
             is_border: false,
             name: NodeRef {
                 cluster: ClusterName::new("a").unwrap(),
@@ -191,13 +192,13 @@ mod tests {
             cluster_id: ClusterId::new(1, MaxClusters::Of255).unwrap(),
             node_ip: [172, 30, 1, 2].into(),
             underlay: [172, 30, 1, 2].into(),
-            internal: Vec::new(),
-            pod_cidrs: vec![
+            internal: Box::default(),
+            pod_cidrs: Box::new([
                 "10.1.2.0/24".parse().unwrap(),
                 "fd10:1:2::/64".parse().unwrap(),
-            ],
-            routers: Vec::new(),
-            health: Vec::new(),
+            ]),
+            routers: Box::default(),
+            health: Box::default(),
             is_cilium: false,
         }
     }
@@ -212,7 +213,7 @@ mod tests {
 
     #[test]
     fn aliases_stay_unreachable_while_the_nodes_are_unknown() {
-        let nodes = [remote_node()];
+        let nodes = [Arc::new(remote_node())];
         let aliases = ["244.2.0.0/16", "fd4d:2::/32"].map(|alias| alias.parse().unwrap());
         let remote_nodes = RemoteNodes {
             nodes: &nodes,
@@ -247,7 +248,7 @@ mod tests {
 
     #[test]
     fn routes_lead_to_local_pods_and_through_the_overlay_to_other_nodes() {
-        let (nodes, mtus) = ([remote_node()], PathMtus::default());
+        let (nodes, mtus) = ([Arc::new(remote_node())], PathMtus::default());
         let [v4, v6, both] =
             ["10.1.1.0/24", "fd10:1:1::/64", "10.1.1.0/24,fd10:1:1::/64"].map(cidr);
         let announced = BTreeSet::from(["192.0.2.7", "2001:db8::7"].map(|ip| ip.parse().unwrap()));

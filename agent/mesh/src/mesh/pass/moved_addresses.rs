@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use landbridge_kvstore_schema::{ClusterName, IpPrefix};
 
@@ -95,13 +96,13 @@ impl Mesh {
         let mut old_nodes: BTreeMap<_, _> = changes
             .nodes
             .iter()
-            .map(|name| (name.clone(), topology.node(name).cloned()))
+            .map(|name| (name.clone(), topology.shared_node(name).cloned()))
             .collect();
         let new_node_records = changes.nodes.iter().map(|name| {
             let records = self.records_of(&name.cluster);
             (
                 name,
-                records.and_then(|records| records.id().zip(records.nodes().get(&name.node))),
+                records.and_then(|records| records.nodes().get(&name.node)),
             )
         });
 
@@ -118,16 +119,16 @@ impl Mesh {
             for node in old_topology.nodes().chain(topology.nodes()) {
                 old_nodes
                     .entry(node.name.clone())
-                    .or_insert_with(|| old_topology.node(&node.name).cloned());
+                    .or_insert_with(|| old_topology.shared_node(&node.name).cloned());
             }
         }
 
         let changed_nodes = old_nodes
             .into_iter()
-            .filter(|(name, before)| before.as_ref() != topology.node(name));
+            .filter(|(name, before)| before.as_ref() != topology.shared_node(name));
         changed_nodes
             .map(|(name, before)| NodeChange {
-                after: topology.node(&name).cloned(),
+                after: topology.shared_node(&name).cloned(),
                 name,
                 before,
             })
@@ -179,8 +180,8 @@ impl Mesh {
             actual: old_entries,
         }: &mut Difference,
     ) -> Option<()> {
-        let old_nodes = || nodes.iter().filter_map(|change| change.before.as_ref());
-        let new_nodes = || nodes.iter().filter_map(|change| change.after.as_ref());
+        let old_nodes = || nodes.iter().filter_map(|change| change.before.as_deref());
+        let new_nodes = || nodes.iter().filter_map(|change| change.after.as_deref());
         let may_change_blocked_cidrs = new_nodes().any(|node| self.changes_guards(node));
         if may_change_blocked_cidrs {
             return None;
@@ -234,12 +235,13 @@ impl Mesh {
         let quota = &mut self.caches.last_pass.node_quota;
 
         // A node that was refused earlier may fit now, or may be gone.
-        let cidr_count = |node: &Option<MeshNode>| node.as_ref().map(|node| node.pod_cidrs.len());
+        let cidr_count =
+            |node: &Option<Arc<MeshNode>>| node.as_ref().map(|node| node.pod_cidrs.len());
         let frees_entries =
             |change: &NodeChange| cidr_count(&change.after) < cidr_count(&change.before);
         self.has_old_problems |= quota.has_refused() && nodes.iter().any(frees_entries);
 
-        for node in nodes.iter().filter_map(|change| change.before.as_ref()) {
+        for node in nodes.iter().filter_map(|change| change.before.as_deref()) {
             if self.numbers.get(&node.name).is_some() {
                 quota.release(node);
             }
@@ -249,7 +251,7 @@ impl Mesh {
         let is_local = |node: &MeshNode| node.name.cluster == self.local.cluster;
         let (local_nodes, peer_nodes): (Vec<_>, Vec<_>) = nodes
             .iter()
-            .filter_map(|change| change.after.as_ref())
+            .filter_map(|change| change.after.as_deref())
             .partition(|node| is_local(node));
         for node in local_nodes.into_iter().chain(peer_nodes) {
             if quota.reserve(node, &limits) {

@@ -25,7 +25,7 @@ fn node_in_large_mesh() -> Node {
 
         let planned = node.plan.nodes.get_mut(&name(&other)).unwrap();
         planned.underlay = [172, 30, 2, number].into();
-        planned.endpoints = vec![endpoint(number, 1), endpoint(number, 2)];
+        planned.endpoints = Box::new([endpoint(number, 1), endpoint(number, 2)]);
     }
     node.step(0);
     node.shake_hands(2);
