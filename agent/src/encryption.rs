@@ -693,9 +693,6 @@ impl Encryptor {
         // Re-read the routes periodically, in case another program has changed them.
         if is_route_reload_due || self.device.is_none() {
             let begin = Instant::now();
-            if self.device.is_none() {
-                self.routes.forget();
-            }
             self.routes.reload(&self.netlink).await?;
             self.repairs.finished(begin, Instant::now());
             self.next_audit = begin + audit_interval(plan.nodes.len());

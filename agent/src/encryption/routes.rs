@@ -5,14 +5,14 @@
 //! 77: from all ipproto udp dport 8472 lookup 19523      unreachable 172.30.2.1        stays if lb_wg is deleted
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use imbl::ordmap::DiffItem;
-use landbridge_agent_mesh::{EncryptedNode, EncryptedNodes, EncryptionPlan};
+use landbridge_agent_mesh::{EncryptedNode, EncryptedNodes, EncryptionPlan, NodeRef};
 use landbridge_kvstore_schema::{ClusterName, EncryptionMode, IpPrefix};
 
 use crate::host::netlink::{Netlink, NetlinkError};
-use crate::host::routes::{self, Route, RouteTable};
+use crate::host::routes::{self, Route, RouteChange, RouteTable};
 use crate::host::sysctl;
 
 /// A policy routing rule, and the routing table that it selects.
@@ -31,7 +31,7 @@ const UNREACHABLE: Rule = Rule {
     table: 0x4c43,
 };
 
-/// The agent's copy of two kernel routing tables. The first sends tunnel packets through WireGuard,
+/// The state of two kernel routing tables. The first sends tunnel packets through WireGuard,
 /// and the second blocks them if the WireGuard interface is missing.
 #[derive(Debug)]
 pub(super) struct TunnelRoutes {
@@ -42,15 +42,24 @@ pub(super) struct TunnelRoutes {
 }
 
 /// One routing table, with a route for each node that requires encryption.
+///
+/// The routes themselves are not kept, because they follow from the nodes. The kernel has exactly
+/// these routes, apart from the `differences`.
 #[derive(Debug, Default)]
 struct Table {
-    desired: RouteTable,
-    actual: RouteTable,
-    /// The nodes and the clusters from which `desired` was computed.
     nodes: EncryptedNodes,
     clusters: BTreeMap<ClusterName, EncryptionMode>,
-    /// The destinations for which `desired` and `actual` may differ.
-    outdated: BTreeSet<IpPrefix>,
+    differences: BTreeMap<IpPrefix, Difference>,
+    /// The number of desired routes in each IP family.
+    ipv4_count: usize,
+    ipv6_count: usize,
+}
+
+/// The route that the kernel has for a destination, and the route that it should have.
+#[derive(Clone, Copy, Debug, Default)]
+struct Difference {
+    actual: Option<Route>,
+    desired: Option<Route>,
 }
 
 impl TunnelRoutes {
@@ -62,14 +71,17 @@ impl TunnelRoutes {
         }
     }
 
-    /// Discards both copies. That is necessary when the WireGuard interface gets another index.
+    /// Frees the state of both tables. They have to be reloaded before they are used again.
     pub(super) fn forget(&mut self) {
         *self = Self::new(self.port);
     }
 
+    /// Reads both tables from the kernel. That is also necessary when the WireGuard interface gets
+    /// another index.
     pub(super) async fn reload(&mut self, netlink: &Netlink) -> Result<(), NetlinkError> {
-        self.into_device.reload(netlink, INTO_DEVICE).await?;
-        self.unreachable.reload(netlink, UNREACHABLE).await
+        self.into_device = Table::read(netlink, INTO_DEVICE).await?;
+        self.unreachable = Table::read(netlink, UNREACHABLE).await?;
+        Ok(())
     }
 
     /// Adds unreachable routes, so that tunnel packets to encrypted nodes cannot bypass WireGuard.
@@ -107,9 +119,11 @@ impl TunnelRoutes {
             })
         });
 
-        let previous_route_count = table.actual.len();
+        let removes_routes = table
+            .changes()
+            .any(|change| matches!(change, RouteChange::Remove(..)));
         let written = table.write(netlink, INTO_DEVICE, self.port).await;
-        if table.actual.len() < previous_route_count {
+        if removes_routes {
             // A node no longer uses WireGuard, so flush the path MTU that the kernel may have cached
             // for it. Errors are ignored, because the cache expires after ten minutes.
             let _ = sysctl::forget_path_mtus();
@@ -119,50 +133,108 @@ impl TunnelRoutes {
 }
 
 impl Table {
-    async fn reload(&mut self, netlink: &Netlink, rule: Rule) -> Result<(), NetlinkError> {
-        self.actual = routes::read(netlink, rule.table).await?;
-
-        let changes = routes::plan(&self.desired, &self.actual, |_, _| true);
-        self.outdated = changes.into_iter().map(|change| change.route().0).collect();
-        Ok(())
+    async fn read(netlink: &Netlink, rule: Rule) -> Result<Self, NetlinkError> {
+        Ok(Self::without_nodes(
+            routes::read(netlink, rule.table).await?,
+        ))
     }
 
-    /// Updates the desired routes for the nodes that have changed since the last plan.
+    /// Returns the table for which none of the kernel's routes is desired yet.
+    fn without_nodes(actual: RouteTable) -> Self {
+        let differences = actual.into_iter().map(|(destination, route)| {
+            let difference = Difference {
+                actual: Some(route),
+                desired: None,
+            };
+            (destination, difference)
+        });
+
+        Self {
+            differences: differences.collect(),
+            ..Self::default()
+        }
+    }
+
+    /// Notes the differences for the nodes that have changed since the last plan. `route_to` has to
+    /// be the same function until the table is read again.
     fn follow(
         &mut self,
         plan: &EncryptionPlan,
         route_to: impl Fn(&EncryptedNode) -> Option<Route>,
     ) {
         if self.clusters != plan.clusters {
+            self.replace_nodes(&EncryptedNodes::new(), &route_to);
             self.clusters.clone_from(&plan.clusters);
-            self.nodes.clear();
-            self.outdated
-                .extend(std::mem::take(&mut self.desired).into_keys());
         }
-        let previous_nodes = std::mem::replace(&mut self.nodes, plan.nodes.clone());
+        self.replace_nodes(&plan.nodes, &route_to);
+    }
+
+    fn replace_nodes(
+        &mut self,
+        nodes: &EncryptedNodes,
+        route_to: impl Fn(&EncryptedNode) -> Option<Route>,
+    ) {
+        let previous_nodes = std::mem::replace(&mut self.nodes, nodes.clone());
+        let route_of = |name: &NodeRef, node: &EncryptedNode| {
+            if self.clusters.get(&name.cluster) != Some(&EncryptionMode::On) {
+                return None;
+            }
+            Some((IpPrefix::host(node.underlay), route_to(node)?))
+        };
+
+        let mut old_routes = Vec::new();
+        let mut new_routes = Vec::new();
+        for item in previous_nodes.diff(nodes) {
+            match item {
+                DiffItem::Add(name, new) => new_routes.extend(route_of(name, new)),
+                DiffItem::Remove(name, old) => old_routes.extend(route_of(name, old)),
+                DiffItem::Update { old, new } => {
+                    old_routes.extend(route_of(old.0, old.1));
+                    new_routes.extend(route_of(new.0, new.1));
+                }
+            }
+        }
 
         // Add the new routes last, because an address may have moved from one node to another.
-        let mut new_routes = Vec::new();
-        for item in previous_nodes.diff(&plan.nodes) {
-            if let DiffItem::Remove(_, old) | DiffItem::Update { old: (_, old), .. } = item {
-                let destination = IpPrefix::host(old.underlay);
-                self.desired.remove(&destination);
-                self.outdated.insert(destination);
-            }
-            if let DiffItem::Add(name, new)
-            | DiffItem::Update {
-                new: (name, new), ..
-            } = item
-                && plan.is_required(name)
-                && let Some(route) = route_to(new)
-            {
-                new_routes.push((IpPrefix::host(new.underlay), route));
-            }
+        for (destination, route) in old_routes {
+            let written = Difference {
+                actual: Some(route),
+                desired: Some(route),
+            };
+            self.differences
+                .entry(destination)
+                .or_insert(written)
+                .desired = None;
+            *self.count_of(destination) -= 1;
+        }
+        for (destination, route) in new_routes {
+            self.differences.entry(destination).or_default().desired = Some(route);
+            *self.count_of(destination) += 1;
         }
 
-        self.outdated
-            .extend(new_routes.iter().map(|(destination, _)| *destination));
-        self.desired.extend(new_routes);
+        self.differences
+            .retain(|_, difference| difference.actual != difference.desired);
+    }
+
+    const fn count_of(&mut self, destination: IpPrefix) -> &mut usize {
+        match destination {
+            IpPrefix::V4(_) => &mut self.ipv4_count,
+            IpPrefix::V6(_) => &mut self.ipv6_count,
+        }
+    }
+
+    /// Returns the changes that the kernel's table needs.
+    fn changes(&self) -> impl Iterator<Item = RouteChange> {
+        self.differences
+            .iter()
+            .filter_map(
+                |(destination, difference)| match (difference.actual, difference.desired) {
+                    (None, Some(route)) => Some(RouteChange::Add(*destination, route)),
+                    (Some(_), Some(route)) => Some(RouteChange::Replace(*destination, route)),
+                    (Some(route), None) => Some(RouteChange::Remove(*destination, route)),
+                    (None, None) => None,
+                },
+            )
     }
 
     /// Writes the outdated routes, and installs the table's rule for each IP family that has a
@@ -173,35 +245,19 @@ impl Table {
         rule: Rule,
         port: u16,
     ) -> Result<(), NetlinkError> {
-        let outdated = std::mem::take(&mut self.outdated);
-        let outdated_part = |table: &RouteTable| -> RouteTable {
-            let destinations = outdated.iter();
-            destinations
-                .filter_map(|destination| Some((*destination, *table.get(destination)?)))
-                .collect()
-        };
-        let changes = routes::plan(
-            &outdated_part(&self.desired),
-            &outdated_part(&self.actual),
-            |_, _| true,
-        );
+        let changes: Vec<_> = self.changes().collect();
 
         let mut outcome = Ok(());
         for change in changes {
             let applied = routes::apply(netlink, rule.table, change).await;
             if applied.is_ok() {
-                change.record(&mut self.actual);
-            } else {
-                self.outdated.insert(change.route().0);
+                self.differences.remove(&change.route().0);
             }
             outcome = outcome.and(applied);
         }
 
-        // The table is sorted by IP family, so each family that it has is at one of its ends.
-        let ends = [self.desired.keys().next(), self.desired.keys().next_back()];
-        for is_ipv4 in [true, false] {
-            let mut destinations = ends.into_iter().flatten();
-            let is_wanted = destinations.any(|prefix| prefix.network().is_ipv4() == is_ipv4);
+        for (is_ipv4, route_count) in [(true, self.ipv4_count), (false, self.ipv6_count)] {
+            let is_wanted = route_count > 0;
             outcome = outcome.and(
                 netlink
                     .set_port_rule(port, is_ipv4, rule.priority, rule.table, is_wanted)
@@ -214,9 +270,103 @@ impl Table {
 
 pub(super) async fn remove_all(netlink: &Netlink) -> Result<(), NetlinkError> {
     for rule in [INTO_DEVICE, UNREACHABLE] {
-        let mut table = Table::default();
-        table.reload(netlink, rule).await?;
+        let mut table = Table::read(netlink, rule).await?;
         table.write(netlink, rule, 0).await?;
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv6Addr};
+
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+    use proptest::sample::{select, subsequence};
+
+    use super::*;
+
+    const CLUSTERS: [&str; 2] = ["a", "b"];
+
+    fn route_to(node: &EncryptedNode) -> Option<Route> {
+        Some(Route {
+            interface: Some(7),
+            source: Some(node.source?),
+            mtu: None,
+        })
+    }
+
+    /// Any plan with up to four nodes, among which four addresses move.
+    fn any_plan() -> impl Strategy<Value = EncryptionPlan> {
+        let addresses = vec![
+            IpAddr::from([10, 0, 0, 1]),
+            IpAddr::from([10, 0, 0, 2]),
+            IpAddr::from([10, 0, 0, 3]),
+            IpAddr::from(Ipv6Addr::from_bits(0xfd00 << 112)),
+        ];
+        let sources = vec![None, Some(addresses[0]), Some(addresses[1])];
+        let modes = vec![EncryptionMode::On, EncryptionMode::On, EncryptionMode::Off];
+
+        let parts = (
+            subsequence(addresses, 0..=4).prop_shuffle(),
+            vec(select(sources), 4),
+            vec(select(modes), 2),
+        );
+        parts.prop_map(|(addresses, sources, modes)| {
+            let mut plan = EncryptionPlan::default();
+            for (cluster, mode) in CLUSTERS.into_iter().zip(modes) {
+                plan.clusters.insert(cluster.parse().unwrap(), mode);
+            }
+
+            for (number, (underlay, source)) in addresses.into_iter().zip(sources).enumerate() {
+                let name = NodeRef {
+                    cluster: CLUSTERS[number % 2].parse().unwrap(),
+                    node: format!("n{number}").parse().unwrap(),
+                };
+                let node = EncryptedNode {
+                    underlay,
+                    source,
+                    router: None,
+                    keys: None,
+                    endpoints: Box::default(),
+                };
+                plan.nodes.insert(name, node);
+            }
+            plan
+        })
+    }
+
+    proptest! {
+        /// The kernel's table is only read now and then, and writes to it may fail.
+        #[test]
+        fn the_changes_lead_to_the_routes_of_the_plan(
+            steps in vec((any_plan(), any::<bool>(), 0..5_usize), 1..8),
+        ) {
+            let mut kernel = RouteTable::new();
+            let mut table = Table::default();
+
+            for (plan, is_read_again, successful_writes) in steps {
+                if is_read_again {
+                    table = Table::without_nodes(kernel.clone());
+                }
+                table.follow(&plan, route_to);
+
+                let desired: RouteTable = plan
+                    .required()
+                    .filter_map(|(_, node)| Some((IpPrefix::host(node.underlay), route_to(node)?)))
+                    .collect();
+                let mut expected = routes::plan(&desired, &kernel, |_, _| true);
+                expected.sort_by_key(|change| change.route().0);
+
+                let changes: Vec<_> = table.changes().collect();
+                prop_assert_eq!(&changes, &expected);
+                prop_assert_eq!(table.ipv4_count + table.ipv6_count, desired.len());
+
+                for change in changes.into_iter().take(successful_writes) {
+                    change.record(&mut kernel);
+                    table.differences.remove(&change.route().0);
+                }
+            }
+        }
+    }
 }
