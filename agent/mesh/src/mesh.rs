@@ -787,15 +787,12 @@ impl Mesh {
         self.records.peers.get(cluster).map(|peer| &peer.records)
     }
 
-    /// Returns the cached node topology, or recomputes it if it may have changed since the map
-    /// contents were last computed.
+    /// Returns the topology of the last pass, which is what the maps reflect. It lacks the node
+    /// changes that wait for the next incremental pass, because applying them to a copy would cost
+    /// as much as a full pass. If a full pass is due, the topology is built from the records.
     fn current_topology(&self) -> Cow<'_, Topology> {
-        let is_unchanged = self
-            .changes
-            .as_ref()
-            .is_some_and(|changes| changes.nodes.is_empty() && changes.redefined.is_empty());
         match &self.caches.last_topology {
-            Some(topology) if is_unchanged => Cow::Borrowed(topology),
+            Some(topology) if !self.needs_everything() => Cow::Borrowed(topology),
             _ => Cow::Owned(self.topology()),
         }
     }

@@ -197,13 +197,21 @@ impl Mesh {
                 .endpoints
                 .iter()
                 .map(|endpoint| IpPrefix::host(endpoint.ip()));
-            let real_ip = self.real_address(node.node_ip).map(IpPrefix::host);
+            let translation = topology.translation(&node.name.cluster);
+            let real_address = move |ip: IpAddr| {
+                let real_ip = translation.to_real(ip);
+                (real_ip != ip.to_canonical()).then_some(real_ip)
+            };
+            let real_ip = real_address(node.node_ip).map(IpPrefix::host);
 
             // Aliases and tunnel addresses never pass an uplink. They are in ranges that common
             // lists of bogons contain.
-            let claims = node.claims().map(|claim| claim.covered()).filter(|cidr| {
-                self.real_address(cidr.network()).is_none() && !is_tunnel_address(cidr.network())
-            });
+            let claims = node
+                .claims()
+                .map(|claim| claim.covered())
+                .filter(move |cidr| {
+                    real_address(cidr.network()).is_none() && !is_tunnel_address(cidr.network())
+                });
             let cidrs = claims.chain(endpoints).chain(real_ip);
             cidrs.map(|cidr| (cidr, Needed::Node(node.name.clone())))
         });

@@ -370,7 +370,6 @@ fn pass(mesh: &mut Mesh, actual: &mut MapContents) -> PassScope {
 fn pass_within(mesh: &mut Mesh, actual: &mut MapContents, limits: &MapLimits) -> Pass {
     let mut new = mesh.clone();
     let expected = new.desired();
-    assert_eq!(mesh.remote_nodes(), new.remote_nodes());
     let pass = mesh.pass(actual);
     assert_eq!(pass.writes, expected.writes_within(actual, true, limits));
     pass.writes.iter().for_each(|write| actual.apply(write));
