@@ -285,7 +285,7 @@ impl Reconciler {
                     true
                 }
                 Ok(()) = inputs.announced.changed() => {
-                    self.update_announced_addresses();
+                    self.update_announced_addresses().await;
                     true
                 }
                 _ = inputs.store_events.recv_many(&mut batch, BATCH_LEN), if !feeds_ended => {
@@ -327,15 +327,16 @@ impl Reconciler {
         drop(request.reply.send(self.datapath.attach_wireguard()));
     }
 
-    /// Schedules a reconciliation after the load balancer IPs that this node announces have
-    /// changed.
-    fn update_announced_addresses(&mut self) {
+    /// Updates the routes and the problems after the load balancer IPs that this node announces
+    /// have changed.
+    async fn update_announced_addresses(&mut self) {
         let conflicts = self.inputs.announced.borrow_and_update().conflicts.clone();
         self.mesh.set_address_conflicts(conflicts);
 
-        // Recompute the whole desired state, so that routes are added for the load balancer IPs
-        // that this node now announces.
-        self.mesh.recompute();
+        // Until the agent is running, every reconciliation writes all routes.
+        if self.progress.is_running() {
+            self.write_changed_routes(&[]).await;
+        }
         self.is_dirty = true;
     }
 

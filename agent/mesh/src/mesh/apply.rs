@@ -1,13 +1,13 @@
 //! Updates the mesh state when a key in the store is written or deleted.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
     Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, Epoch, GatewayLease,
     IpOrPrefix, KeyError, Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod,
-    LocalService, NamespacedName, NumericIdentity, ObjectName, RecordName, RetiredKeys, RoutingKey,
-    ServiceCidrs, TrustBundle, cluster_of_config_key, cluster_of_lost_cache_key,
+    NamespacedName, NumericIdentity, ObjectName, RecordName, RetiredKeys, RoutingKey, ServiceCidrs,
+    TrustBundle, cluster_of_config_key, cluster_of_lost_cache_key,
 };
 
 use super::hosts::KUBERNETES_API;
@@ -391,12 +391,12 @@ impl Mesh {
     }
 
     fn set_stale(&mut self, peer: ClusterName, is_stale: bool) {
+        self.note_cluster_health(&BTreeSet::from([peer.clone()]));
         if is_stale {
             self.records.stale_peers.insert(peer);
         } else {
             self.records.stale_peers.remove(&peer);
         }
-        self.recompute();
     }
 
     fn apply_shared(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {
@@ -446,16 +446,6 @@ impl Mesh {
         let old_external_ips = old_service.map(|service| &service.external.addresses);
         let new_external_ips = new_service.map(|service| &service.external.addresses);
         self.are_external_ranges_changed |= new_external_ips != old_external_ips;
-
-        // Recompute all BPF map contents if the load balancer IPs that nodes announce have changed,
-        // because incremental updates do not cover them.
-        let announced = |service: Option<&LocalService>| {
-            service.map(|service| service.external.announced.clone())
-        };
-        if announced(old_service).unwrap_or_default() != announced(new_service).unwrap_or_default()
-        {
-            self.recompute();
-        }
 
         self.note_service(name, old_service);
         if *name == *KUBERNETES_API {

@@ -12,9 +12,9 @@
 //! | other node | its entries, its pods, and the services with backends there |
 //! | the same, with host policies or rules that list addresses | also the rules of this node |
 //! | health of a node | the services with backends there |
-//! | health of another cluster as a whole | the services that it exports |
-//! | other service, host port, shares of traffic, health of this cluster as a whole | all services |
-//! | this node, configuration of a cluster, service CIDRs, announced addresses, record about a range of addresses | everything |
+//! | health of another cluster as a whole, or of its store | the services that it exports |
+//! | other service, announced address, host port, shares of traffic, health of this cluster as a whole | all services |
+//! | this node, configuration of a cluster, service CIDRs, record about a range of addresses | everything |
 //!
 //! If a changed node or cluster IP has an address that another node also claims, the owners of all
 //! node addresses are recomputed. As long as any record covers an address range, every change of a
@@ -51,6 +51,8 @@ pub(super) struct Changes {
     /// The addresses that may have moved to a different node. Services with backends at these
     /// addresses have to be recomputed.
     pub(super) moved: BTreeSet<IpPrefix>,
+    /// The load balancer addresses that nodes have started or stopped announcing.
+    pub(super) announced: BTreeSet<IpAddr>,
     pub(super) services: BTreeSet<NamespacedName>,
     /// The previous definitions of the services in which more than the backends has changed. The
     /// value is `None` for a new service.
@@ -153,7 +155,7 @@ impl Mesh {
 
     /// Marks for recomputation the services that depend on the network paths to the nodes of
     /// `clusters`.
-    fn note_cluster_health(&mut self, clusters: &BTreeSet<ClusterName>) {
+    pub(super) fn note_cluster_health(&mut self, clusters: &BTreeSet<ClusterName>) {
         let Some(changes) = &mut self.changes else {
             return;
         };
@@ -334,6 +336,16 @@ impl Mesh {
             .flatten()
             .any(|service| self.caches.services_in_maps.has_external_backend(service));
         changes.services.insert(name.clone());
+
+        let announced = |service: Option<&LocalService>| -> BTreeSet<IpAddr> {
+            let addresses = service
+                .iter()
+                .flat_map(|service| &service.external.announced);
+            addresses.copied().collect()
+        };
+        changes
+            .announced
+            .extend(&announced(old_service) ^ &announced(new_service));
 
         // If the service has changed in anything other than its backends, remember its old
         // definition, which describes the entries that are still in the BPF maps.

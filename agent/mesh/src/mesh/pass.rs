@@ -231,12 +231,19 @@ impl Mesh {
         // further entries as outdated in `changes` for the later steps.
         let (topology, nodes) = self.follow_topology(&mut changes, actual, &mut difference)?;
 
-        if changes.policies || !nodes.is_empty() {
+        if changes.policies || !nodes.is_empty() || !changes.announced.is_empty() {
             let cidrs_before = self.policies.cidr_identities.ranges().collect();
             if changes.policies {
                 self.compute_policies(&topology, &mut changes, actual, &mut difference);
             }
-            self.compute_cidrs(&topology, &nodes, &cidrs_before, actual, &mut difference);
+            self.compute_cidrs(
+                &topology,
+                &nodes,
+                &cidrs_before,
+                &changes.announced,
+                actual,
+                &mut difference,
+            );
         }
         if !changes.policies {
             self.compute_edited_rules(&changes, actual, &mut difference);
@@ -285,6 +292,7 @@ impl Mesh {
             || changes.policies
             || changes.all_services
             || changes.local_health
+            || !changes.announced.is_empty()
             || services.any(depends_on_local_backends);
         if has_parts {
             PassScope::Parts

@@ -56,6 +56,16 @@ fn with_external(address: &str, port: u16, service: LocalService) -> LocalServic
     }
 }
 
+fn with_announced(address: &str, service: LocalService) -> LocalService {
+    let mut service = with_external(address, 80, service);
+    service.external.announced = [ip(address)].into();
+    service
+}
+
+fn stale_peer(peer: &str) -> Record {
+    (format!("landbridge/local/stale-peers/{peer}"), Vec::new())
+}
+
 fn with_health_check(service: LocalService) -> LocalService {
     let external = ExternalAccess {
         health_check_port: Some(port_number(30_999)),
@@ -216,6 +226,8 @@ static RELATED: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
             with_node_port(service("10.96.0.22", &["10.1.3.9"])),
             with_health_check(service("10.96.0.25", &["10.80.0.1"])),
             with_external("192.0.2.1", 80, service("10.96.0.23", &[])),
+            with_announced("192.0.2.2", service("10.96.0.26", &[])),
+            with_announced("10.2.4.1", service("10.96.0.26", &["10.1.3.9"])),
             with_external("172.30.1.3", 10_250, service("10.96.0.24", &[])),
         ];
         all.iter()
@@ -225,6 +237,7 @@ static RELATED: LazyLock<Vec<Vec<Record>>> = LazyLock::new(|| {
     vec![
         services("shop/one"),
         services("shop/two"),
+        vec![stale_peer("b")],
         vec![service_record(
             "b",
             "shop/one",
@@ -458,6 +471,35 @@ fn usual_changes_do_not_compute_everything() {
         let before = actual.clone();
         apply(&mut mesh, &change);
         assert_eq!(pass(&mut mesh, &mut actual), scope, "{change:?}");
+        assert_ne!(actual, before, "{change:?}");
+    }
+}
+
+#[test]
+fn an_outage_of_a_peer_and_a_new_load_balancer_do_not_compute_everything() {
+    let load_balancer = local_service(
+        "shop/web",
+        &with_announced("192.0.2.2", service("10.96.0.12", &[])),
+    );
+    let (mut mesh, mut actual) = with_cart([
+        local_service("shop/cart", &service("10.96.0.10", &["10.1.2.9"])),
+        service_record("b", "shop/cart", &[("10.2.1.9", vec![HTTP])]),
+    ]);
+
+    for change in [
+        Change::Put(stale_peer("b")),
+        Change::Delete(stale_peer("b").0),
+        Change::Put(load_balancer.clone()),
+        Change::Delete(load_balancer.0),
+    ] {
+        let before = actual.clone();
+        apply(&mut mesh, &change);
+
+        assert_ne!(
+            pass(&mut mesh, &mut actual),
+            PassScope::Everything,
+            "{change:?}"
+        );
         assert_ne!(actual, before, "{change:?}");
     }
 }

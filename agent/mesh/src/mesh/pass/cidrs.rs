@@ -3,6 +3,7 @@
 //! update recomputes only the entries of the affected nodes.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use landbridge_bpf_maps::{Address, CidrKey, IpcacheEntry, NodeNumber};
 use landbridge_kvstore_schema::IpPrefix;
@@ -77,12 +78,14 @@ impl Mesh {
 
     /// Collects the desired and actual entries of the `CIDRS` and `ROUTERS` maps for an incremental
     /// update. Omits the nodes that have not changed and overlap no relevant CIDR. `old_cidrs`
-    /// holds the CIDRs that policies referred to in the previous update.
+    /// holds the CIDRs that policies referred to in the previous update, and `changed_announced` the
+    /// load balancer addresses that nodes have started or stopped announcing.
     pub(super) fn compute_cidrs(
         &self,
         topology: &Topology,
         changed_nodes: &[NodeChange],
         old_cidrs: &BTreeSet<IpPrefix>,
+        changed_announced: &BTreeSet<IpAddr>,
         actual: &MapContents,
         Difference {
             desired,
@@ -91,6 +94,11 @@ impl Mesh {
     ) {
         let new_cidrs: BTreeSet<IpPrefix> = self.policies.cidr_identities.ranges().collect();
         let mut keys = self.cidr_keys_to_compare(old_cidrs.union(&new_cidrs), changed_nodes);
+        keys.extend(
+            changed_announced
+                .iter()
+                .map(|address| cidr_key(IpPrefix::host(*address))),
+        );
 
         let nodes_owning_keys = keys
             .iter()
