@@ -350,19 +350,11 @@ impl Mesh {
                 .extend(changed_endpoints.map(|(ip, _)| ip));
         }
 
-        // Keep a copy of each local pod's record, because the store may delete the record before
-        // the pod has terminated.
-        let pods: BTreeSet<_> = self
-            .observed
-            .endpoints
-            .values()
-            .map(|endpoint| &endpoint.pod)
-            .collect();
+        let endpoints = self.observed.endpoints.values();
+        let pods: BTreeSet<_> = endpoints.map(|endpoint| endpoint.pod.clone()).collect();
         self.records.last_pods.retain(|pod, _| pods.contains(pod));
-        for pod in pods {
-            if let Some(record) = self.records.pods.get(pod) {
-                self.records.last_pods.insert(pod.clone(), record.clone());
-            }
+        for pod in &pods {
+            self.follow_local_pod(pod);
         }
     }
 

@@ -79,7 +79,7 @@ pub use name::PolicyName;
 pub(crate) use named_ports::Subject;
 pub use nearest_rule::NearestRule;
 pub(crate) use nearest_rule::{is_of_namespace, port_text};
-pub(crate) use needed_pods::NeededPods;
+pub(crate) use needed_pods::{NeededPods, PodsByScope, PolicyScope};
 pub use proxy_rules::{
     Allowed, NameSelector, ProxiedPod, ProxyRuleSet, ProxyRules, RuleList, TrustDomain,
 };

@@ -66,8 +66,8 @@ enum PendingRequest {
     Activate {
         attachment: Attachment,
         reply: Reply<()>,
-        /// The pods of other clusters that the policies needed when the endpoint entered the maps.
-        needed_pods: Option<Arc<PodSelection>>,
+        /// The pods of other clusters that its policies needed when the endpoint entered the maps.
+        needed_pods: Option<PodSelection>,
     },
     /// A deletion request that waits until the reconciler has removed the endpoint from the BPF
     /// maps.
@@ -274,7 +274,9 @@ impl Endpoints {
                         continue;
                     };
                     if is_in_maps && needed_pods.is_none() {
-                        needed_pods = Some(mesh.pods_of_policies());
+                        let endpoint = self.table.get(&attachment);
+                        needed_pods = endpoint
+                            .and_then(|endpoint| mesh.pods_needed_to_start(&endpoint.namespace));
                     }
 
                     let has_pods = needed_pods.as_ref().is_some_and(|pods| mesh.has_pods(pods));

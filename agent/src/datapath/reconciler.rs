@@ -53,7 +53,7 @@ use tracing::{debug, error, info, warn};
 
 use self::desired_routes::{RemoteNodes, desired_routes};
 use self::gateways::GatewayTimers;
-use self::pod_records::PodRecords;
+use self::pod_records::PodWaits;
 use self::progress::StoreProgress;
 use crate::datapath::endpoints::{EndpointRequest, Endpoints};
 use crate::datapath::faults::{FaultRequest, Faults};
@@ -99,7 +99,7 @@ pub(crate) struct Reconciler {
     endpoints: Endpoints,
     datapath: DatapathWriter,
     progress: StoreProgress,
-    pod_records: PodRecords,
+    pod_waits: PodWaits,
     repairs: RepairSchedule,
     /// How long ago the routes were last read, counted in intervals of the periodic audit.
     time_since_route_audit: Duration,
@@ -208,7 +208,7 @@ impl Reconciler {
             endpoints: node.endpoints,
             datapath: node.writer,
             progress: StoreProgress::new(node.took_over_maps),
-            pod_records: PodRecords::new(Instant::now()),
+            pod_waits: PodWaits::new(Instant::now()),
             repairs: RepairSchedule::default(),
             time_since_route_audit: Duration::ZERO,
             full_pass_cpu_time: Duration::ZERO,
@@ -362,7 +362,7 @@ impl Reconciler {
     fn answer_endpoint_requests(&mut self) {
         let has_read_store = self.progress.has_read_store();
         // If the wait has just ended, the policies that were held back need another pass first.
-        let can_wait_for_pods = self.pod_records.can_wait() || self.is_dirty;
+        let can_wait_for_pods = self.pod_waits.can_wait() || self.is_dirty;
         self.endpoints.answer_pending(
             &self.mesh,
             &self.datapath,
@@ -379,7 +379,7 @@ impl Reconciler {
             proxy: self.proxy.as_ref(),
             is_current: self.progress.is_running()
                 && !self.is_dirty
-                && !self.pod_records.is_incomplete(),
+                && !self.pod_waits.is_incomplete(),
         }
     }
 
@@ -402,7 +402,7 @@ impl Reconciler {
 
         let times = [
             self.progress.deadline(),
-            self.pod_records.deadline(),
+            self.pod_waits.deadline(),
             self.repairs.due().map(Instant::from),
             proxy,
             growth,
@@ -796,7 +796,7 @@ impl Reconciler {
         }
 
         let balanced = self.proxy.as_ref().and_then(ProxyKeeper::services);
-        self.mesh.update_pod_interest(balanced);
+        self.is_dirty |= self.mesh.update_pod_interest(balanced);
 
         if std::mem::take(&mut self.are_sockets_stale) {
             self.outputs.socket_checks.send_replace(());
@@ -1024,7 +1024,7 @@ impl Reconciler {
             problems.extend(self.datapath.interface_problems(has_prefilter));
         }
         problems.extend_from_slice(&self.gateway_problems);
-        problems.extend(self.pod_records.problem());
+        problems.extend(self.pod_waits.problem());
 
         if problems.is_empty() {
             return Arc::clone(&self.reported);

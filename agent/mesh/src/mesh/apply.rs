@@ -322,7 +322,7 @@ impl Mesh {
             ["prefilters", name] => self.apply_prefilter(name, key, value),
             ["routing", ..] => self.apply_routing(key, value),
             ["pods", namespace, name] => {
-                self.apply_pod(object_in_key(key, namespace, name)?, key, value)
+                self.apply_pod(&object_in_key(key, namespace, name)?, key, value)
             }
             ["services", namespace, name] => {
                 self.apply_service(&object_in_key(key, namespace, name)?, key, value)
@@ -458,7 +458,7 @@ impl Mesh {
     /// belong to this cluster is rejected.
     fn apply_pod(
         &mut self,
-        name: NamespacedName,
+        name: &NamespacedName,
         key: &str,
         value: Option<&[u8]>,
     ) -> Result<(), ApplyError> {
@@ -466,13 +466,13 @@ impl Mesh {
             .observed
             .endpoints
             .values()
-            .any(|endpoint| endpoint.pod == name);
-        let old_pod = self.records.pods.get(&name).cloned();
+            .any(|endpoint| endpoint.pod == *name);
+        let old_pod = self.records.pods.get(name).cloned();
         let applied = own_record(&mut self.records.pods, name.clone(), key, value);
 
         // Recompute the policy rules if they depend on the old or new version of the pod, or if the
         // pod runs on this node.
-        let mut pod_versions = old_pod.iter().chain(self.records.pods.get(&name));
+        let mut pod_versions = old_pod.iter().chain(self.records.pods.get(name));
         let is_in_rules = |pod: &LocalPod| {
             self.policies.depend_on(
                 &self.local.cluster,
@@ -488,12 +488,12 @@ impl Mesh {
         }
         applied?;
 
-        let Some(pod) = self.records.pods.get(&name) else {
+        let Some(pod) = self.records.pods.get(name) else {
             return Ok(());
         };
         let identity = NumericIdentity(pod.identity);
         if !self.local.id.owns(identity) {
-            self.records.pods.remove(&name);
+            self.records.pods.remove(name);
             return Err(ApplyError::PodIdentity {
                 key: key.to_owned(),
                 identity,
@@ -501,9 +501,8 @@ impl Mesh {
             });
         }
 
-        // Keep a copy of a local pod's record, which may be deleted before the pod has terminated.
         if is_on_this_node {
-            self.records.last_pods.insert(name, pod.clone());
+            self.follow_local_pod(name);
         }
         Ok(())
     }

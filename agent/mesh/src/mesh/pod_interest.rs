@@ -10,23 +10,23 @@
 //!   pod of its cluster, so a late record can only deny.
 //! - The requested selection grows at once, and shrinks only in [`Mesh::expire_pod_interest`]. A
 //!   pod that comes and goes does not make the store send the same records again and again.
-//! - A changed policy is held back until the pods that it needs are loaded. Otherwise it would
-//!   briefly deny connections that it allows. Later changes wait behind it, to keep their order.
+//! - Changed policies and labels are [held back](held_changes) until the pods that they need are
+//!   loaded.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+mod held_changes;
+
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_bpf_verdict::identity::is_allocated;
-use landbridge_kvstore_schema::{
-    ClusterName, IpOrPrefix, LandbridgeRecord as _, NamespacedName, NumericIdentity, PodSelection,
-    Policy,
-};
+use landbridge_kvstore_schema::{ClusterName, IpOrPrefix, NumericIdentity, PodSelection};
 
+use self::held_changes::HeldChanges;
 use super::{Mesh, PodRecords};
+use crate::BalancedServices;
 use crate::nodes::topology::Topology;
-use crate::policy::NeededPods;
-use crate::{ApplyError, BalancedServices};
+use crate::policy::{NeededPods, PodsByScope};
 
 /// Above this number of nodes in other clusters, [`PodRecords::Auto`] reads only the needed pods.
 const LARGE_MESH_NODES: usize = 1000;
@@ -37,8 +37,6 @@ const MAX_ENTRIES: usize = PodSelection::MAX_ENTRIES - 1000;
 /// How many addresses flows may look up between two expiries. A pod that scans the mesh must not
 /// make its node read all records.
 const MAX_FLOW_LOOKUPS: usize = 4096;
-/// How many changes of policies are held back. Beyond that, the oldest is applied without its pods.
-const MAX_HELD_POLICIES: usize = 4096;
 
 #[derive(Clone, Debug)]
 pub(super) struct PodInterest {
@@ -51,8 +49,10 @@ pub(super) struct PodInterest {
     lost_caches: BTreeMap<String, bool>,
 
     needed_pods: NeededPods,
-    /// What the compiled and the held policies need.
+    /// What the compiled policies and the held changes need.
     for_policies: Arc<PodSelection>,
+    /// What the compiled policies of each scope need.
+    by_scope: PodsByScope,
     /// Whether the policies were compiled after `for_policies` was computed.
     are_policies_outdated: bool,
     /// Whether `loaded` lacks a part of `for_policies`.
@@ -61,7 +61,9 @@ pub(super) struct PodInterest {
     /// The look-ups since the last expiry.
     for_lookups: PodSelection,
 
-    held_policies: VecDeque<HeldPolicy>,
+    held: HeldChanges,
+    /// Whether held changes were applied after the policies were last compiled.
+    has_uncompiled_releases: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,16 +76,6 @@ enum Mode {
     Expiring,
 }
 
-/// A change of a policy record that has not been applied yet.
-#[derive(Clone, Debug)]
-struct HeldPolicy {
-    name: NamespacedName,
-    key: String,
-    /// The new value, or `None` if the policy was deleted.
-    value: Option<Vec<u8>>,
-    needed_pods: PodSelection,
-}
-
 impl Default for PodInterest {
     fn default() -> Self {
         let everything = Arc::new(PodSelection::Everything);
@@ -94,11 +86,13 @@ impl Default for PodInterest {
             lost_caches: BTreeMap::new(),
             needed_pods: NeededPods::default(),
             for_policies: Arc::default(),
+            by_scope: PodsByScope::new(),
             are_policies_outdated: true,
             is_awaiting: false,
             for_services: PodSelection::default(),
             for_lookups: PodSelection::default(),
-            held_policies: VecDeque::new(),
+            held: HeldChanges::default(),
+            has_uncompiled_releases: false,
         }
     }
 }
@@ -106,6 +100,7 @@ impl Default for PodInterest {
 impl PodInterest {
     pub(super) const fn note_compiled_policies(&mut self) {
         self.are_policies_outdated = true;
+        self.has_uncompiled_releases = false;
     }
 
     /// Forgets what selectors match, because clusters may have come, gone or changed their ID.
@@ -161,10 +156,7 @@ impl Mesh {
         }
 
         let pods = if self.should_select_pods() {
-            // Compile a copy, so that the first pass still finds the inherited rule sets.
-            let mut policies = self.policies.clone();
-            self.rule_sets_of(&mut policies, &self.records.last_pods, &self.topology());
-            NeededPods::default().of_active(&policies, &self.peer_records())
+            union_of(self.pods_needed_after_held_changes().values())
         } else {
             PodSelection::Everything
         };
@@ -172,18 +164,14 @@ impl Mesh {
     }
 
     /// Records that the records of all pods in `selection` have been [applied](Mesh::apply), and
-    /// applies the policies that have waited for them.
+    /// applies the policies and labels that have waited for them.
     pub fn set_loaded_pods(&mut self, selection: Arc<PodSelection>) {
         self.change_read_pods(|interest| {
             interest.is_awaiting = !selection.covers(&interest.for_policies);
             interest.loaded = selection;
         });
 
-        while let Some(held) = self.pod_interest.held_policies.front()
-            && self.pod_interest.loaded.covers(&held.needed_pods)
-        {
-            self.release_oldest_policy();
-        }
+        self.release_ready_changes();
     }
 
     /// Returns the pods that the policies of this node need at present.
@@ -192,8 +180,8 @@ impl Mesh {
     }
 
     /// Whether the policies of this node need records that have not arrived yet.
-    pub const fn awaits_pods(&self) -> bool {
-        self.pod_interest.is_awaiting
+    pub fn awaits_pods(&self) -> bool {
+        self.pod_interest.is_awaiting || !self.pod_interest.held.is_empty()
     }
 
     /// Whether the records of all pods in `selection` have arrived.
@@ -201,25 +189,23 @@ impl Mesh {
         self.pod_interest.loaded.covers(selection)
     }
 
-    /// Applies the policies that wait for pods. Returns whether there were any.
-    pub fn release_held_policies(&mut self) -> bool {
-        let count = self.pod_interest.held_policies.len();
-        for _ in 0..count {
-            self.release_oldest_policy();
-        }
-        count > 0
-    }
-
     /// Updates the selection after a [pass](Mesh::pass). `balanced` is what the proxy balances.
-    pub fn update_pod_interest(&mut self, balanced: Option<&BalancedServices>) {
-        if !self.should_select_pods() {
+    /// Returns whether another pass is needed, because held changes were applied.
+    pub fn update_pod_interest(&mut self, balanced: Option<&BalancedServices>) -> bool {
+        if self.should_select_pods() {
+            self.update_selection(balanced);
+        } else {
             self.pod_interest.mode = Mode::All;
             self.pod_interest.clear_caches();
             self.pod_interest
                 .request_for_policies(&PodSelection::Everything);
-            return;
         }
 
+        self.request_pods_of_new_labels();
+        self.release_ready_changes()
+    }
+
+    fn update_selection(&mut self, balanced: Option<&BalancedServices>) {
         let interest = &mut self.pod_interest;
         if interest.mode == Mode::All {
             interest.mode = Mode::Expiring;
@@ -326,35 +312,6 @@ impl Mesh {
         });
     }
 
-    /// Applies a change of a policy, or holds it back until its pods are loaded.
-    pub(super) fn apply_policy(
-        &mut self,
-        name: NamespacedName,
-        key: &str,
-        value: Option<&[u8]>,
-    ) -> Result<(), ApplyError> {
-        let needed_pods = self.pods_of_new_policy(&name, key, value);
-        let interest = &mut self.pod_interest;
-        interest.request_for_policies(&needed_pods);
-
-        if interest.held_policies.is_empty() && interest.loaded.covers(&needed_pods) {
-            self.note_policies();
-            return Ok(self.policies.apply(name, key, value)?);
-        }
-
-        let held = HeldPolicy {
-            name,
-            key: key.to_owned(),
-            value: value.map(<[u8]>::to_vec),
-            needed_pods,
-        };
-        interest.held_policies.push_back(held);
-        if interest.held_policies.len() > MAX_HELD_POLICIES {
-            self.release_oldest_policy();
-        }
-        Ok(())
-    }
-
     /// Requests the pods of a peer's identity if a policy selects it.
     pub(super) fn note_peer_identity(&mut self, cluster: &ClusterName, identity: NumericIdentity) {
         let peer = self.records.peers.get(cluster);
@@ -365,21 +322,6 @@ impl Mesh {
             let mut pods = PodSelection::default();
             pods.add_identity(cluster.as_str(), identity);
             interest.request_for_policies(&pods);
-        }
-    }
-
-    fn release_oldest_policy(&mut self) {
-        let Some(held) = self.pod_interest.held_policies.pop_front() else {
-            return;
-        };
-
-        self.note_policies();
-        self.records.rejected.remove(&held.key);
-        let applied = self
-            .policies
-            .apply(held.name, &held.key, held.value.as_deref());
-        if let Err(error) = applied {
-            self.records.rejected.insert(held.key, error.into());
         }
     }
 
@@ -430,37 +372,17 @@ impl Mesh {
 
     fn update_pods_of_policies(&mut self) {
         let mut needed_pods = std::mem::take(&mut self.pod_interest.needed_pods);
-        let mut pods = needed_pods.of_active(&self.policies, &self.peer_records());
+        let by_scope = needed_pods.of_active(&self.policies, &self.peer_records());
 
         let interest = &mut self.pod_interest;
-        for held in &interest.held_policies {
-            pods.add(&held.needed_pods);
-        }
+        let pods = union_of(by_scope.values().chain(interest.held.needed_pods()));
 
+        interest.by_scope = by_scope;
         interest.needed_pods = needed_pods;
         interest.are_policies_outdated = false;
         interest.request(&pods);
         interest.is_awaiting = !interest.loaded.covers(&pods);
         interest.for_policies = Arc::new(pods);
-    }
-
-    /// Returns what a new version of a policy needs on this node.
-    fn pods_of_new_policy(
-        &mut self,
-        name: &NamespacedName,
-        key: &str,
-        value: Option<&[u8]>,
-    ) -> PodSelection {
-        let value = value.filter(|_| self.selects_pods());
-        let policy = value.and_then(|value| Policy::decode(key, value).ok());
-        let Some(policy) = policy.filter(|policy| self.policies.would_apply(policy)) else {
-            return PodSelection::default();
-        };
-
-        let mut needed_pods = std::mem::take(&mut self.pod_interest.needed_pods);
-        let pods = needed_pods.of_new(name, &policy, &self.peer_records());
-        self.pod_interest.needed_pods = needed_pods;
-        pods
     }
 
     /// Returns the backends whose records are needed before any client calls them.
@@ -491,7 +413,7 @@ impl Mesh {
         pods
     }
 
-    /// Returns those of `addresses` that a pod of another cluster may have, each with that cluster.
+    /// Returns the `addresses` that a pod of another cluster may have, each with that cluster.
     fn remote_pod_addresses(
         &self,
         addresses: impl IntoIterator<Item = IpAddr>,
@@ -516,4 +438,12 @@ impl Mesh {
         self.records_of(cluster)
             .is_some_and(|records| records.ips().contains_key(&IpOrPrefix::address(address)))
     }
+}
+
+fn union_of<'a>(selections: impl Iterator<Item = &'a PodSelection>) -> PodSelection {
+    let mut union = PodSelection::default();
+    for selection in selections {
+        union.add(selection);
+    }
+    union
 }

@@ -5,18 +5,18 @@
 //!
 //! | rule | needed pods |
 //! |---|---|
-//! | allows pods by label | those with a matching identity |
+//! | allows pods by label | the pods with a matching identity |
 //! | denies pods by label | all in the clusters that it may select, because unknown pods are denied |
 //! | has only whole clusters, entities, CIDRs or services as peers | none |
 //! | the same, with mTLS, or with port names for egress | all in these clusters |
-//! | mTLS rule of another cluster that covers a pod of this node | those that the rule protects |
+//! | mTLS rule of another cluster that covers a pod of this node | the pods that the rule protects |
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use landbridge_bpf_maps::Direction;
 use landbridge_kvstore_schema::{
-    ClusterName, Entity, Labels, NamespacedName, NumericIdentity, PodSelection, Policy, PolicyPeer,
-    PolicyRule, Selector,
+    ClusterName, Entity, Labels, NamespacedName, NumericIdentity, ObjectName, PodSelection, Policy,
+    PolicyPeer, PolicyRule, Selector,
 };
 
 use super::{Policies, budget, selector};
@@ -28,12 +28,22 @@ const MAX_EARLY_SCANS: usize = 64;
 
 type PeerRecords<'a> = BTreeMap<&'a ClusterName, &'a Records>;
 
+/// The pods of other clusters that the policies of each scope need.
+pub(crate) type PodsByScope = BTreeMap<PolicyScope, PodSelection>;
+
+/// The local pods to which a policy may apply.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum PolicyScope {
+    Cluster,
+    Namespace(String),
+}
+
 /// Remembers what each selector matches in other clusters.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NeededPods {
     matches: BTreeMap<Selector, Matches>,
-    /// The number of scans for policies that are not admitted yet, by namespace.
-    early_scans: BTreeMap<Option<String>, usize>,
+    /// The number of scans for policies that are not admitted yet, by scope.
+    early_scans: BTreeMap<PolicyScope, usize>,
 }
 
 #[derive(Clone, Debug)]
@@ -57,22 +67,31 @@ impl NeededPods {
         &mut self,
         policies: &Policies,
         peers: &PeerRecords<'_>,
-    ) -> PodSelection {
+    ) -> PodsByScope {
         let mut needs = BTreeSet::new();
-        for policy in policies.enforced() {
-            needs.extend(needs_of(policy));
+        for (name, policy) in policies.enforced() {
+            let scope = PolicyScope::of(name);
+            needs.extend(
+                needs_of(policy)
+                    .into_iter()
+                    .map(|need| (scope.clone(), need)),
+            );
         }
         for servers in policies.authentication.mirrored_subjects() {
-            needs.extend(Need::of_selector(servers.clone(), true));
+            let need = Need::of_selector(servers.clone(), true);
+            needs.extend(need.map(|need| (PolicyScope::Cluster, need)));
         }
 
-        let used: BTreeSet<&Selector> = needs.iter().map(Need::selector).collect();
+        let used: BTreeSet<&Selector> = needs
+            .iter()
+            .filter_map(|(_, need)| need.label_selector())
+            .collect();
         self.matches.retain(|selector, _| used.contains(selector));
         self.early_scans.clear();
 
-        let mut pods = PodSelection::default();
-        for need in &needs {
-            self.add(need, peers, &mut pods);
+        let mut pods = PodsByScope::new();
+        for (scope, need) in needs {
+            self.add(&need, peers, pods.entry(scope).or_default());
         }
         pods
     }
@@ -87,11 +106,9 @@ impl NeededPods {
     ) -> PodSelection {
         let mut pods = PodSelection::default();
         for need in needs_of(policy) {
-            if !self.matches.contains_key(need.selector()) {
-                let scans = self
-                    .early_scans
-                    .entry(budget::namespace_of(name))
-                    .or_default();
+            let selector = need.label_selector();
+            if selector.is_some_and(|selector| !self.matches.contains_key(selector)) {
+                let scans = self.early_scans.entry(PolicyScope::of(name)).or_default();
                 if *scans == MAX_EARLY_SCANS {
                     continue;
                 }
@@ -127,22 +144,41 @@ impl NeededPods {
     }
 
     fn add(&mut self, need: &Need, peers: &PeerRecords<'_>, pods: &mut PodSelection) {
-        let selector = need.selector();
-        if !self.matches.contains_key(selector) {
-            self.matches
-                .insert(selector.clone(), Matches::new(selector, peers));
-        }
+        match need {
+            Need::Clusters(selector) => {
+                for cluster in peers.keys() {
+                    if selector::may_select_in(selector, cluster) {
+                        pods.add_cluster(cluster.as_str());
+                    }
+                }
+            }
+            Need::Matching(selector) => {
+                let matches = self.matches.entry(selector.clone());
+                let matches = matches.or_insert_with(|| Matches::new(selector, peers));
 
-        for (cluster, identities) in &self.matches[selector].identities {
-            match need {
-                Need::Clusters(_) => pods.add_cluster(cluster.as_str()),
-                Need::Matching(_) => {
+                for (cluster, identities) in &matches.identities {
                     for identity in identities {
                         pods.add_identity(cluster.as_str(), *identity);
                     }
                 }
             }
         }
+    }
+}
+
+impl PolicyScope {
+    /// Returns the scope of the policy with this record name.
+    pub(crate) fn of(policy: &NamespacedName) -> Self {
+        budget::namespace_of(policy).map_or(Self::Cluster, Self::Namespace)
+    }
+
+    pub(crate) fn of_pods_in(namespace: &ObjectName) -> Self {
+        Self::Namespace(namespace.to_string())
+    }
+
+    /// Whether a policy of this scope and a policy of the other scope may apply to the same pod.
+    pub(crate) fn overlaps(&self, other: &Self) -> bool {
+        *self == Self::Cluster || *other == Self::Cluster || self == other
     }
 }
 
@@ -173,9 +209,11 @@ impl Need {
         }
     }
 
-    const fn selector(&self) -> &Selector {
+    /// Returns the selector if it has to be matched against the labels of identities.
+    const fn label_selector(&self) -> Option<&Selector> {
         match self {
-            Self::Matching(selector) | Self::Clusters(selector) => selector,
+            Self::Matching(selector) => Some(selector),
+            Self::Clusters(_) => None,
         }
     }
 }
@@ -231,13 +269,16 @@ impl Policies {
     }
 
     /// Returns the policies whose rules are in the maps, with their original selectors.
-    fn enforced(&self) -> impl Iterator<Item = &Policy> {
+    fn enforced(&self) -> impl Iterator<Item = (&NamespacedName, &Policy)> {
         let active = self.active.values().flatten();
         let names: BTreeSet<&NamespacedName> = active.map(|(name, _)| name).collect();
 
         names
             .into_iter()
             .filter(|name| !self.without_room.contains_key(*name))
-            .filter_map(|name| self.by_address.get(name).or_else(|| self.records.get(name)))
+            .filter_map(|name| {
+                let original = self.by_address.get_key_value(name);
+                original.or_else(|| self.records.get_key_value(name))
+            })
     }
 }

@@ -279,6 +279,11 @@ enum Change {
     Pod(RemotePod, Option<(u32, u16)>),
     Identity(&'static str, u32, Option<PodLabels>),
     LocalPods(u16),
+    /// Gives a local pod the identity with this index.
+    Relabel {
+        pod: u8,
+        identity: u32,
+    },
     Expiry,
 }
 
@@ -321,6 +326,7 @@ fn any_change() -> impl Strategy<Value = Change> {
         2 => (select(vec!["b", "c"]), 0u32..3, option::weighted(0.8, labels))
             .prop_map(|(cluster, index, labels)| Change::Identity(cluster, index, labels)),
         1 => (0u16..3).prop_map(Change::LocalPods),
+        1 => (0u8..2, 0u32..2).prop_map(|(pod, identity)| Change::Relabel { pod, identity }),
         1 => Just(Change::Expiry),
     ]
 }
@@ -338,6 +344,12 @@ fn apply(node: &mut Node, change: &Change) {
         }
         Change::Identity(cluster, index, None) => node.delete(identity_with(cluster, *index, CART)),
         Change::LocalPods(count) => node.run_pods(*count),
+        Change::Relabel {
+            pod: number,
+            identity: index,
+        } => {
+            node.put(pod(&format!("shop/p{number}"), identity("a", *index)));
+        }
         Change::Expiry => node.mesh.expire_pod_interest(),
     }
 }
@@ -354,7 +366,7 @@ proptest! {
         for change in &changes {
             apply(&mut selective, change);
             let mut impatient = selective.clone();
-            impatient.mesh.release_held_policies();
+            impatient.mesh.release_held_changes();
             impatient.pass();
             selective.settle();
 
@@ -483,6 +495,154 @@ fn a_new_policy_and_the_changes_behind_it_wait_for_its_pods() {
 }
 
 #[test]
+fn a_change_waits_only_behind_changes_that_may_concern_the_same_pods() {
+    const SHOP: &str = "shop";
+    const BANK: &str = "bank";
+    const CLUSTER: &str = "clusterwide.0";
+
+    // Each row has the scope of a policy that lacks its pods, the scopes of the later changes, and
+    // whether the last of these changes and a new pod in `shop` have to wait.
+    let cases: [(&str, &[&str], bool); 6] = [
+        (SHOP, &[SHOP], true),
+        (BANK, &[SHOP], false),
+        (BANK, &[BANK, SHOP], false),
+        (CLUSTER, &[SHOP], true),
+        (BANK, &[CLUSTER], true),
+        (BANK, &[CLUSTER, SHOP], true),
+    ];
+    for (first_scope, later_scopes, must_wait) in cases {
+        let case = format!("{first_scope}, then {later_scopes:?}");
+        let cart = REMOTE_PODS[0];
+        let mut node = selective_node();
+
+        let for_web = Policy {
+            subject: selector(&[("app", "web")]),
+            ..egress(rule_for(&[("app", "web")]))
+        };
+        node.put(policy(&format!("{first_scope}/slow"), &for_web));
+
+        // Only the last change has an effect: it denies everything to the pod `cart`.
+        let (last_scope, other_scopes) = later_scopes.split_last().unwrap();
+        for scope in other_scopes {
+            node.put(policy(&format!("{scope}/other"), &Policy::default()));
+        }
+        let isolation = Policy {
+            subject: selector(&[("app", "cart")]),
+            egress: Some(Vec::new()),
+            ..Policy::default()
+        };
+        node.put(policy(&format!("{last_scope}/last"), &isolation));
+        node.pass();
+
+        let needed_pods = node.mesh.pods_needed_to_start(&object(SHOP)).unwrap();
+        assert_eq!(node.may_call(cart), must_wait, "{case}");
+        assert_eq!(!node.mesh.has_pods(&needed_pods), must_wait, "{case}");
+
+        node.deliver();
+        node.pass();
+        assert!(!node.may_call(cart), "{case}");
+        assert!(node.mesh.has_pods(&needed_pods), "{case}");
+    }
+}
+
+#[test]
+fn a_relabelled_pod_is_never_denied_what_its_old_and_new_policies_allow() {
+    let [cart, web, ..] = REMOTE_PODS;
+    let for_db = Policy {
+        subject: selector(&[("app", "db")]),
+        ..egress(rule_for(&[("app", "web")]))
+    };
+    let new_identity = identity_record("a", 5, &[("app", "db")]);
+    let new_pod = pod("shop/p0", identity("a", 5));
+
+    // The two records arrive on different watches.
+    for records in [[&new_identity, &new_pod], [&new_pod, &new_identity]] {
+        let mut node = selective_node();
+        node.put(policy("shop/db", &for_db));
+        node.settle();
+        assert!(!node.knows(web));
+
+        for record in records {
+            node.put(record.clone());
+            node.pass();
+            assert!(node.may_call(web));
+
+            // Another pod that starts or stops must not end the wait.
+            node.run_pods(2);
+            node.pass();
+            assert!(node.may_call(web));
+        }
+
+        let mut without_store = node.clone();
+        assert!(without_store.mesh.release_held_changes());
+        without_store.pass();
+        assert!(!without_store.may_call(web) && !without_store.may_call(cart));
+
+        node.deliver();
+        node.pass();
+        assert!(node.may_call(web) && !node.may_call(cart));
+        assert!(!node.mesh.awaits_pods());
+    }
+}
+
+#[test]
+fn changes_that_follow_a_relabel_take_effect_after_it() {
+    let [cart, web, ..] = REMOTE_PODS;
+    let policy_for = |app, peer| {
+        let rules = Policy {
+            subject: selector(&[("app", app)]),
+            ..egress(rule_for(&[("app", peer)]))
+        };
+        policy(&format!("shop/{app}"), &rules)
+    };
+    let old_policy = policy_for("cart", "nobody");
+    let new_policy = policy_for("db", "web");
+    let new_pod = pod("shop/p0", identity("a", 5));
+
+    // Each row has the records that exist before the relabel, and the changes that follow it.
+    let cases = [
+        (
+            "deleted policy",
+            vec![new_policy.clone()],
+            None,
+            Some(old_policy.clone()),
+        ),
+        (
+            "deleted pod",
+            vec![new_policy.clone()],
+            None,
+            Some(new_pod.clone()),
+        ),
+        ("new policy", Vec::new(), Some(new_policy), None),
+    ];
+    for (case, earlier_records, put, deletion) in cases {
+        let mut node = selective_node();
+        node.put(identity_record("a", 5, &[("app", "db")]));
+        node.put(old_policy.clone());
+        for record in earlier_records {
+            node.put(record);
+        }
+        node.settle();
+
+        node.put(new_pod.clone());
+        if let Some(record) = put {
+            node.put(record);
+        }
+        if let Some(record) = deletion {
+            node.delete(record);
+        }
+        for _ in 0..2 {
+            node.pass();
+            assert!(!node.may_call(cart), "{case}: the pod has no policy");
+        }
+
+        node.deliver();
+        node.pass();
+        assert!(node.may_call(web) && !node.may_call(cart), "{case}");
+    }
+}
+
+#[test]
 fn a_policy_that_cannot_wait_any_longer_only_denies_more() {
     let allow = egress(rule_for(&[("app", "web")]));
     let deny = Policy {
@@ -498,7 +658,7 @@ fn a_policy_that_cannot_wait_any_longer_only_denies_more() {
         let mut node = selective_node();
         node.put(policy("shop/rules", &rules));
 
-        assert!(node.mesh.release_held_policies());
+        assert!(node.mesh.release_held_changes());
         node.pass();
         assert!(node.mesh.awaits_pods());
         assert!(!node.may_call(web) && !node.may_call(cart));

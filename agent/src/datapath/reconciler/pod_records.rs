@@ -30,7 +30,8 @@ const EXPIRY_INTERVAL: Duration = Duration::from_mins(5);
 const FLOW_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 const FLOW_LOOKUP_BURST: u32 = 20;
 
-pub(super) struct PodRecords {
+/// The policies, new pods and queries that wait for the records of pods, with their time limits.
+pub(super) struct PodWaits {
     /// Until when policies and new pods wait, while the node lacks records that they need.
     policy_deadline: Option<Instant>,
     /// Whether the records have not arrived by `policy_deadline`.
@@ -52,7 +53,7 @@ struct WaitingQuery {
     deadline: Instant,
 }
 
-impl PodRecords {
+impl PodWaits {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             policy_deadline: None,
@@ -78,19 +79,45 @@ impl PodRecords {
 
     /// Returns when the next time limit expires.
     pub(super) fn deadline(&self) -> Option<Instant> {
-        let policies = self.policy_deadline.filter(|_| !self.is_overdue);
+        let policies = if self.is_overdue {
+            None
+        } else {
+            self.policy_deadline
+        };
         let queries = self.queries.iter().map(|waiting| waiting.deadline);
         queries.chain(policies).min()
     }
 
     pub(super) fn problem(&self) -> Option<Problem> {
+        if !self.is_overdue {
+            return None;
+        }
+
         let text = format!(
             "the store has not sent the pods that the node's policies select within {} s, so connections with these \
              pods are denied: check the load of the apiservers",
             POLICY_TIMEOUT.as_secs()
         );
-        self.is_overdue
-            .then(|| Problem::new(&checks::NODE_OBJECTS, text))
+        Some(Problem::new(&checks::NODE_OBJECTS, text))
+    }
+
+    /// Starts, checks or ends the time limit. `expects_pods` says whether the node lacks records
+    /// that a connected store should send.
+    fn update_deadline(&mut self, now: Instant, expects_pods: bool) {
+        if expects_pods {
+            let deadline = *self.policy_deadline.get_or_insert(now + POLICY_TIMEOUT);
+            self.is_overdue = now >= deadline;
+        } else {
+            self.policy_deadline = None;
+            self.is_overdue = false;
+        }
+    }
+
+    /// Records that the store has sent some pods, so that the next request gets the whole time limit.
+    fn note_progress(&mut self, now: Instant) {
+        if let Some(deadline) = &mut self.policy_deadline {
+            *deadline = now + POLICY_TIMEOUT;
+        }
     }
 
     /// Takes one of the look-ups that flows may cause. Returns `false` if none is left.
@@ -119,7 +146,7 @@ impl Reconciler {
             // Connections to lost nodes have to be closed without delay.
             Query::StaleConnections { .. } => {
                 self.mesh.look_up_pods(&pods);
-                self.pod_records.is_socket_check_pending |= is_missing;
+                self.pod_waits.is_socket_check_pending |= is_missing;
                 None
             }
             _ => {
@@ -129,10 +156,10 @@ impl Reconciler {
         };
 
         let can_wait =
-            self.progress.follows_store() && self.pod_records.queries.len() < MAX_WAITING_QUERIES;
+            self.progress.follows_store() && self.pod_waits.queries.len() < MAX_WAITING_QUERIES;
         match timeout {
             Some(timeout) if is_missing && can_wait => {
-                self.pod_records.queries.push(WaitingQuery {
+                self.pod_waits.queries.push(WaitingQuery {
                     query,
                     pods,
                     deadline: now + timeout,
@@ -149,7 +176,7 @@ impl Reconciler {
 
         let is_requested = new_pods.entry_count() > 0
             && self.mesh.may_look_up_flows()
-            && self.pod_records.take_flow_lookup(now);
+            && self.pod_waits.take_flow_lookup(now);
         if is_requested {
             self.mesh.look_up_pods(&new_pods);
         }
@@ -160,11 +187,8 @@ impl Reconciler {
     pub(super) fn note_loaded_pods(&mut self, selection: Arc<PodSelection>) {
         self.mesh.set_loaded_pods(selection);
 
-        // The store makes progress, so the next request gets the whole time limit.
-        if let Some(deadline) = &mut self.pod_records.policy_deadline {
-            *deadline = Instant::now() + POLICY_TIMEOUT;
-        }
-        self.are_sockets_stale |= std::mem::take(&mut self.pod_records.is_socket_check_pending);
+        self.pod_waits.note_progress(Instant::now());
+        self.are_sockets_stale |= std::mem::take(&mut self.pod_waits.is_socket_check_pending);
         self.is_dirty = true;
     }
 
@@ -172,29 +196,34 @@ impl Reconciler {
     /// have changed while no agent was running.
     pub(super) fn await_pods_of_first_pass(&mut self) {
         block_in_place(|| self.mesh.prepare_pod_interest());
-        self.pod_records.first_pass_pods = Some(self.mesh.pods_of_policies());
+        self.pod_waits.first_pass_pods = Some(self.mesh.pods_of_policies());
         self.progress.set_awaits_pods(true);
     }
 
     /// Sends a changed selection to the store, and ends the waits that are over.
     pub(super) fn follow_pod_interest(&mut self) {
         let now = Instant::now();
-        if now >= self.pod_records.next_expiry && self.mesh.selects_pods() {
-            self.pod_records.next_expiry = now + EXPIRY_INTERVAL;
+        if now >= self.pod_waits.next_expiry && self.mesh.selects_pods() {
+            self.pod_waits.next_expiry = now + EXPIRY_INTERVAL;
             self.mesh.expire_pod_interest();
             self.is_dirty = true;
         }
 
         self.publish_pod_selection();
-        self.update_policy_deadline(now);
 
-        let can_wait = self.pod_records.can_wait();
-        if !can_wait && self.mesh.release_held_policies() {
+        let could_wait = self.pod_waits.can_wait();
+        let expects_pods = self.mesh.awaits_pods() && self.progress.follows_store();
+        self.pod_waits.update_deadline(now, expects_pods);
+        let can_wait = self.pod_waits.can_wait();
+
+        // The next pass answers the CNI requests that have waited.
+        self.is_dirty |= could_wait && !can_wait;
+        if !can_wait && self.mesh.release_held_changes() {
             self.is_dirty = true;
         }
 
         let is_over = |pods: &mut Arc<PodSelection>| !can_wait || self.mesh.has_pods(pods);
-        if self.pod_records.first_pass_pods.take_if(is_over).is_some() {
+        if self.pod_waits.first_pass_pods.take_if(is_over).is_some() {
             self.progress.set_awaits_pods(false);
             self.is_dirty = true;
         }
@@ -202,8 +231,8 @@ impl Reconciler {
 
     fn publish_pod_selection(&mut self) {
         let is_selective = self.mesh.selects_pods();
-        if is_selective != self.pod_records.was_selective {
-            self.pod_records.was_selective = is_selective;
+        if is_selective != self.pod_waits.was_selective {
+            self.pod_waits.was_selective = is_selective;
             info!(
                 is_selective,
                 "changed which pods of other clusters are read"
@@ -217,33 +246,16 @@ impl Reconciler {
         }
     }
 
-    fn update_policy_deadline(&mut self, now: Instant) {
-        let state = &mut self.pod_records;
-        let could_wait = state.can_wait();
-
-        if self.mesh.awaits_pods() && self.progress.follows_store() {
-            let deadline = state.policy_deadline.unwrap_or(now + POLICY_TIMEOUT);
-            state.policy_deadline = Some(deadline);
-            state.is_overdue = now >= deadline;
-        } else {
-            state.policy_deadline = None;
-            state.is_overdue = false;
-        }
-
-        // The next pass answers the CNI requests that have waited.
-        self.is_dirty |= could_wait && !state.can_wait();
-    }
-
     /// Answers the queries whose records are in the BPF maps, or whose time is up.
     pub(super) fn answer_waiting_queries(&mut self) {
         let now = Instant::now();
-        for waiting in std::mem::take(&mut self.pod_records.queries) {
+        for waiting in std::mem::take(&mut self.pod_waits.queries) {
             let is_ready = !self.is_dirty && self.mesh.has_pods(&waiting.pods);
 
             if is_ready || now >= waiting.deadline {
                 waiting.query.answer(self.state());
             } else {
-                self.pod_records.queries.push(waiting);
+                self.pod_waits.queries.push(waiting);
             }
         }
     }
@@ -254,9 +266,37 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_silent_store_ends_the_wait_and_becomes_a_problem() {
+        let start = Instant::now();
+        let mut waits = PodWaits::new(start);
+
+        // Each row has the time in seconds, whether pods arrive then, whether further pods are
+        // expected, and whether the node waits and reports a problem afterwards.
+        let rows = [
+            (0, false, true, (true, false)),
+            (14, true, true, (true, false)),
+            (28, false, true, (true, false)),
+            (29, false, true, (false, true)),
+            (40, true, false, (false, false)),
+            (41, false, true, (true, false)),
+        ];
+        for (seconds, do_pods_arrive, expects_pods, expected) in rows {
+            let now = start + Duration::from_secs(seconds);
+            if do_pods_arrive {
+                waits.note_progress(now);
+            }
+            waits.update_deadline(now, expects_pods);
+
+            let outcome = (waits.can_wait(), waits.problem().is_some());
+            assert_eq!(outcome, expected, "after {seconds} s");
+            assert_eq!(waits.deadline().is_some(), waits.can_wait());
+        }
+    }
+
+    #[test]
     fn flows_get_a_burst_of_lookups_and_then_one_per_interval() {
         let start = Instant::now();
-        let mut records = PodRecords::new(start);
+        let mut records = PodWaits::new(start);
         let mut lookups_at = |now| (0..100).filter(|_| records.take_flow_lookup(now)).count();
 
         assert_eq!(lookups_at(start), 20);
