@@ -92,20 +92,34 @@ impl Service {
     }
 
     /// Answers a range request that selects pods.
-    fn selective_range(
+    ///
+    /// After an outage, all agents list at the same time. Their pages are read on a few separate
+    /// threads, so that heartbeats, leases and watches do not queue behind them.
+    async fn selective_range(
         &self,
         permissions: &Permissions,
-        request: &RangeRequest,
-        selection: &PodSelection,
+        request: RangeRequest,
+        selection: PodSelection,
         scope: Scope,
     ) -> Result<Response<pb::RangeResponse>, Status> {
+        let permit = self.scan_permit().await;
+
         // Scan a clone, so that writes do not wait.
         let store = self.read_as(permissions, Store::clone)?;
-        let page = selection::page(&store, request, selection, scope).map_err(status::refused)?;
+        let header = self.header(store.revision());
+        let keys_only = request.keys_only;
+        let scanning = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            selection::page(&store, &request, &selection, scope)
+        });
+
+        let page = scanning
+            .await
+            .map_err(|error| Status::internal(error.to_string()))?;
+        let page = page.map_err(status::refused)?;
         self.counters().operations.ranges.add(1);
 
-        let header = self.header(store.revision());
-        let mut response = Response::new(convert::range_response(header, page, request.keys_only));
+        let mut response = Response::new(convert::range_response(header, page, keys_only));
         response.metadata_mut().insert(
             selection::APPLIED_HEADER,
             MetadataValue::from_static("applied"),
@@ -224,7 +238,9 @@ impl pb::kv_server::Kv for Service {
             } else {
                 Scope::WithOtherRecords
             };
-            return self.selective_range(&permissions, &request, &selection, scope);
+            return self
+                .selective_range(&permissions, request, selection, scope)
+                .await;
         }
 
         let read = |store: &Store| (store.revision(), store.range(&request));

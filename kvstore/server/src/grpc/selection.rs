@@ -203,29 +203,24 @@ impl<'a> Audience<'a> {
     }
 
     pub(super) fn of(event: &'a Event, store: &Store) -> Self {
+        Self::selecting(event, store).unwrap_or(Self::Everyone)
+    }
+
+    /// Returns `None` if a version of the record is not optional. That includes an old version
+    /// that is compacted, because any client may have it.
+    fn selecting(event: &'a Event, store: &Store) -> Option<Self> {
         let key = event.key();
-        let new = match event.put() {
-            Some(record) => match OptionalPod::of_record(key, record.value()) {
-                Some(pod) => Some(HashedPod::new(pod)),
-                None => return Self::Everyone,
-            },
-            None => None,
+        let pod_in = |version: Option<&KeyValue>| match version {
+            Some(record) => {
+                OptionalPod::of_record(key, record.value()).map(|pod| Some(HashedPod::new(pod)))
+            }
+            None => Some(None),
         };
 
-        // If the old version is compacted, any client may have it.
+        let new = pod_in(event.put())?;
         let range = KeyRange::Single(Bytes::copy_from_slice(key));
-        let Ok(mut old_versions) = store.scan(&range, event.revision() - 1) else {
-            return Self::Everyone;
-        };
-        let old = match old_versions.next() {
-            Some(record) => match OptionalPod::of_record(key, record.value()) {
-                Some(pod) => Some(HashedPod::new(pod)),
-                None => return Self::Everyone,
-            },
-            None => None,
-        };
-
-        Self::Selecting { old, new }
+        let old = pod_in(store.scan(&range, event.revision() - 1).ok()?.next())?;
+        Some(Self::Selecting { old, new })
     }
 
     pub(super) fn includes(&self, watched: &WatchedPods) -> bool {

@@ -22,6 +22,8 @@ use crate::open_files;
 
 /// Maximum number of snapshots that are sent concurrently. Each snapshot occupies a thread.
 const MAX_SNAPSHOTS: usize = 16;
+/// Maximum number of pages of selective listings that are read concurrently. Each occupies a thread.
+const MAX_SCANS: usize = 2;
 
 /// The name of the request header in which a client states its etcd API version.
 const CLIENT_VERSION: &str = "client-api-version";
@@ -120,6 +122,7 @@ struct Shared {
     advertise: Vec<String>,
     min_lease_seconds: i64,
     snapshot_permits: Arc<Semaphore>,
+    scan_permits: Arc<Semaphore>,
     cluster_id: u64,
     member_id: u64,
     /// Tracks background tasks that outlive the request that started them, such as lock cleanup.
@@ -152,6 +155,7 @@ impl Service {
             advertise,
             min_lease_seconds,
             snapshot_permits: Arc::new(Semaphore::new(MAX_SNAPSHOTS)),
+            scan_permits: Arc::new(Semaphore::new(MAX_SCANS)),
             cluster_id: status.cluster_id,
             member_id: status.member_id,
             tracker: TaskTracker::new(),
@@ -200,6 +204,13 @@ impl Service {
     pub(super) fn snapshot_permit(&self) -> Result<OwnedSemaphorePermit, Status> {
         let permit = Arc::clone(&self.0.snapshot_permits).try_acquire_owned();
         permit.map_err(|_| status::too_many_requests())
+    }
+
+    /// Waits for a permit to scan the store for one page of a selective listing. Clients get their
+    /// permits in the order of their requests.
+    pub(super) async fn scan_permit(&self) -> OwnedSemaphorePermit {
+        let permit = Arc::clone(&self.0.scan_permits).acquire_owned().await;
+        permit.expect("the semaphore is never closed")
     }
 
     pub(super) fn authorizer(&self) -> &Authorizer {
