@@ -198,6 +198,10 @@ impl ClientError {
             Code::OutOfRange if message.contains("decoded message length too large") => {
                 Self::TooLarge { call }
             }
+            // This one comes if a compressed response exceeds the limit when it is decompressed.
+            Code::ResourceExhausted if message.contains("Error decompressing: size limit") => {
+                Self::TooLarge { call }
+            }
             code => Self::Refused {
                 call,
                 code,

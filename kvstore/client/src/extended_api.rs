@@ -9,6 +9,7 @@ use landbridge_kvstore_schema::PodSelection;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::client::Grpc;
+use tonic::codec::CompressionEncoding;
 use tonic::codegen::http::uri::PathAndQuery;
 use tonic::metadata::MetadataValue;
 use tonic::transport::channel::Change;
@@ -96,6 +97,17 @@ impl ExtendedApi {
     }
 
     pub(crate) async fn range(mut self, request: RangeRequest) -> Result<RangeResponse, Error> {
+        // The store compresses its response if the request is compressed. Only Landbridge's store
+        // gets such requests, because a listing keeps its selection only if the store has applied it.
+        let continues_selective_listing = request.revision != 0
+            && !request.pod_selection.is_empty()
+            && !request.only_selected_pods;
+        if continues_selective_listing {
+            self.0 = self
+                .0
+                .send_compressed(CompressionEncoding::Gzip)
+                .accept_compressed(CompressionEncoding::Gzip);
+        }
         self.0.ready().await?;
 
         let method = PathAndQuery::from_static(RANGE_METHOD);

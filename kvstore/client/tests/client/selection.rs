@@ -244,6 +244,30 @@ async fn the_store_does_not_send_other_pods() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_long_listing_is_compressed() {
+    const POD_COUNT: u32 = 10_000;
+
+    let store = Store::start(LANDBRIDGE).await;
+    let pods = (0..POD_COUNT).map(|number| pod(number).put(100));
+    store.client().apply(pods.collect()).await.unwrap();
+
+    let proxy = Proxy::start(store.address()).await;
+    let client = client_of(&[&proxy.endpoint()]);
+    let reader = Reader::start(&store, &client, identities(&[100])).await;
+
+    let records = reader.view.keys.values();
+    let listed_bytes: usize = records
+        .map(|record| record.key.len() + record.value.len())
+        .sum();
+    assert_eq!(reader.view.keys.len(), POD_COUNT as usize);
+    assert!(
+        proxy.forwarded() < listed_bytes / 3,
+        "{} of {listed_bytes}",
+        proxy.forwarded()
+    );
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_selection_takes_effect_after_compaction_and_after_an_outage() {
     let mut store = Store::start(LANDBRIDGE).await;
     let client = store.client();
