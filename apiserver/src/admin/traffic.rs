@@ -446,6 +446,7 @@ impl AdminContext {
             backends,
             traffic,
             failing: failing_backends(&reports),
+            knows_all_failures: reports.values().all(|report| !report.is_summary),
         })
     }
 

@@ -390,9 +390,9 @@ fn may_begin(part: &Part, responses: &[DrainResponse], force: bool) -> bool {
 
     for cluster in responses.iter().flat_map(|response| &response.unchecked) {
         eprintln!(
-            "{} cluster {} has not reported whether its clients need {part}",
+            "{} cluster {name} has not reported whether all its clients can do without {part}: run clusterctl status {name}",
             Mark::Warning,
-            escaped(cluster)
+            name = escaped(cluster)
         );
     }
     true

@@ -113,12 +113,14 @@ impl AdminContext {
                 .filter(|old_view| old_view.generation == drains.generation)
             {
                 view.last_backends.clone_from(&old_view.last_backends);
+                view.is_incomplete = old_view.is_incomplete;
             } else if !drains.proposals.is_empty() {
                 let state = match &mut state {
                     Some(state) => state,
                     none => none.insert(self.service_state().await?),
                 };
                 view.last_backends = answer_proposals(state, peer, drains);
+                view.is_incomplete = !state.knows_all_failures;
             }
 
             if old_view.as_ref() != Some(&view) {

@@ -12,12 +12,13 @@
 //! it therefore takes both into account for at least one answer. Both drains may then be refused.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::{DrainResponse, ServiceUser};
 use landbridge_kvstore_peers::state::PeerState;
 use landbridge_kvstore_schema::unix_time::unix_millis;
-use landbridge_kvstore_schema::{ClusterName, Drains, NamespacedName, Proposal};
+use landbridge_kvstore_schema::{ClientView, ClusterName, Drains, NamespacedName, Proposal};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -41,7 +42,7 @@ pub(super) struct Guard {
     /// The services that would lose their last backends through the drain, each with the cluster
     /// whose clients need it.
     pub(super) needed_by: BTreeSet<(NamespacedName, ClusterName)>,
-    /// The peers that have not answered the drain proposal.
+    /// The clusters that have not answered the drain proposal, or could not check it.
     unchecked: Vec<ClusterName>,
 }
 
@@ -50,6 +51,27 @@ impl Guard {
     pub(super) fn stranded_services(&self) -> Vec<NamespacedName> {
         let services: BTreeSet<_> = self.needed_by.iter().map(|(service, _)| service).collect();
         services.into_iter().cloned().collect()
+    }
+
+    /// Records what a peer has answered to the proposal to drain `part`, if it has answered.
+    pub(super) fn add_answer(
+        &mut self,
+        peer: &ClusterName,
+        answer: Option<&ClientView>,
+        part: &Part,
+        state: &ServiceState,
+    ) {
+        if answer.is_none_or(|view| view.is_incomplete) {
+            self.unchecked.push(peer.clone());
+        }
+
+        // Ignore services that are not global, because this cluster does not offer them to peers.
+        let services = answer.and_then(|view| view.last_backends.get(&part.key()));
+        let global_services = services
+            .into_iter()
+            .flatten()
+            .filter(|name| state.is_global(name));
+        self.add_needs(peer, global_services.cloned());
     }
 
     /// Records that the drain would leave the clients in `cluster` without backends for `services`.
@@ -105,6 +127,9 @@ impl AdminContext {
         state.traffic = self.traffic().await?;
         let mut guard = Guard::default();
         guard.add_needs(local_cluster, last_backends(&state, part));
+        if !state.knows_all_failures {
+            guard.unchecked.push(local_cluster.clone());
+        }
 
         // Ask the peers only if the backends to drain are in this cluster. A drain of another
         // cluster's backends affects only this cluster's clients.
@@ -156,16 +181,9 @@ impl AdminContext {
         }
 
         let answers = wait_for_answers(&peers, part, generation, deadline).await;
-        guard.unchecked = peers
-            .keys()
-            .filter(|name| !answers.contains_key(name))
-            .cloned()
-            .collect();
-        for (peer, services) in answers {
-            // Ignore services that are not global, because this cluster does not offer them to
-            // peers.
-            let global_services = services.into_iter().filter(|name| state.is_global(name));
-            guard.add_needs(peer, global_services);
+        for peer in peers.keys() {
+            let answer = answers.get(peer).map(Arc::as_ref);
+            guard.add_answer(peer, answer, part, state);
         }
         Ok(())
     }
@@ -212,7 +230,7 @@ async fn wait_for_answers<'a>(
     part: &Part,
     generation: i64,
     deadline: Instant,
-) -> BTreeMap<&'a ClusterName, BTreeSet<NamespacedName>> {
+) -> BTreeMap<&'a ClusterName, Arc<ClientView>> {
     let mut answers = BTreeMap::new();
     loop {
         let mut is_waiting = false;
@@ -220,9 +238,9 @@ async fn wait_for_answers<'a>(
             let peer = peer.borrow();
             if let Some(view) = &peer.clients
                 && view.generation >= generation
-                && let Some(services) = view.last_backends.get(&part.key())
+                && view.last_backends.contains_key(&part.key())
             {
-                answers.insert(name, services.clone());
+                answers.insert(name, Arc::clone(view));
             }
             is_waiting |= !answers.contains_key(name) && peer.outage.is_none();
         }

@@ -27,6 +27,9 @@ pub(super) struct ServiceState {
     pub(super) traffic: TrafficRecords,
     /// The backends that are ready but fail for real clients. See [`failing_backends`].
     pub(super) failing: BTreeSet<(NamespacedName, IpAddr)>,
+    /// Whether every node has said which backends fail. Otherwise `failing` may be incomplete, and a
+    /// drain cannot be confirmed as safe.
+    pub(super) knows_all_failures: bool,
 }
 
 impl ServiceState {

@@ -1,5 +1,5 @@
 use landbridge_kvstore_schema::{
-    LocalBackend, LocalService, NodeReport, PathReport, TrafficRecords,
+    ClientView, LocalBackend, LocalService, NodeReport, PathReport, TrafficRecords,
 };
 
 use super::last_backends::last_backends;
@@ -79,6 +79,7 @@ fn state(unreachable: &[&[&str]]) -> ServiceState {
         backends,
         traffic: TrafficRecords::default(),
         failing: [].into(),
+        knows_all_failures: true,
     }
 }
 
@@ -97,6 +98,33 @@ fn last(backends: &ServiceState, part: &Part) -> String {
         .map(ToString::to_string)
         .collect::<Vec<_>>()
         .join(" ")
+}
+
+#[test]
+fn an_incomplete_answer_names_services_but_does_not_confirm_a_drain() {
+    let whole = part("a", None);
+    let answer = |is_incomplete| ClientView {
+        last_backends: [(whole.key(), [service("shop/cart")].into())].into(),
+        is_incomplete,
+        ..ClientView::default()
+    };
+
+    // Each row has the peer's answer, and the numbers of needed services and unchecked clusters.
+    let rows = [
+        (Some(answer(false)), (1, 0)),
+        (Some(answer(true)), (1, 1)),
+        (None, (0, 1)),
+    ];
+    for (answer, expected) in rows {
+        let mut guard = Guard::default();
+        guard.add_answer(&cluster("b"), answer.as_ref(), &whole, &state(&[]));
+
+        let response = DrainResponse::from(guard);
+        assert_eq!(
+            (response.needed_by.len(), response.unchecked.len()),
+            expected
+        );
+    }
 }
 
 #[test]

@@ -259,6 +259,10 @@ pub struct ClientView {
     pub generation: i64,
     /// For each proposed drain, the services that would lose their last healthy backends.
     pub last_backends: BTreeMap<DrainedPart, BTreeSet<NamespacedName>>,
+    /// Whether `last_backends` may lack services, because some nodes have not said which backends
+    /// fail for their clients.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_incomplete: bool,
     /// The local nodes that lag furthest in applying the peer cluster's drains. Each has the
     /// version of the drains that it has applied, or `None` if its agent does not report. If fewer
     /// than [`ClientView::MAX_NODES`] nodes are listed, all others have applied version
