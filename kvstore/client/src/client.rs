@@ -565,7 +565,13 @@ impl KvClient {
 
     /// Lists the keys with `prefix` and watches them. Must be called within a Tokio runtime.
     pub fn feed(&self, prefix: &str) -> Feed {
-        feed::start(self.clone(), prefix, feed::SILENCE, usize::MAX, None)
+        feed::start(
+            self.clone(),
+            prefix,
+            feed::SILENCE,
+            feed::UNLIMITED_KEYS,
+            None,
+        )
     }
 
     /// Like [`KvClient::feed`], but delivers the optional records of only those pods that the
@@ -582,7 +588,7 @@ impl KvClient {
             self.clone(),
             prefix,
             feed::SILENCE,
-            usize::MAX,
+            feed::UNLIMITED_KEYS,
             Some(selection),
         )
     }
@@ -611,7 +617,7 @@ impl KvClient {
     ///
     /// Each progress event costs the store one request and one response.
     pub fn feed_with_progress(&self, prefix: &str, interval: Duration) -> Feed {
-        feed::start(self.clone(), prefix, interval, usize::MAX, None)
+        feed::start(self.clone(), prefix, interval, feed::UNLIMITED_KEYS, None)
     }
 
     /// Returns how many keys the client has ignored in the store's responses because they are not

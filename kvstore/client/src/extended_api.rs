@@ -1,7 +1,10 @@
-//! Sends range and watch requests with a [`PodSelection`], for which `etcd_client` has no field.
+//! Sends range and watch requests with the store's extensions, for which `etcd_client` has no
+//! fields: a [`PodSelection`], and deltas for large values.
 //!
 //! The messages are those of etcd's API, reduced to the fields that feeds use. etcd ignores the
 //! additional fields. The store defines them in `kvstore/server/proto/etcd/`.
+
+use std::sync::Arc;
 
 use etcd_client::proto::{PbRangeResponse, PbWatchResponse};
 use etcd_client::{BalancedChannelBuilder, Error};
@@ -68,6 +71,16 @@ struct WatchCreateRequest {
     progress_notify: bool,
     #[prost(bytes, tag = "1000")]
     pod_selection: Vec<u8>,
+    #[prost(bool, tag = "1001")]
+    value_deltas: bool,
+}
+
+/// What a watch asks the store for.
+#[derive(Clone, Debug)]
+pub(crate) struct WatchOptions {
+    pub(crate) selection: Arc<PodSelection>,
+    /// Whether the store may send a large value as its difference from the previous version.
+    pub(crate) accepts_deltas: bool,
 }
 
 /// A gRPC stream with one watch. Dropping it cancels the watch.
@@ -125,17 +138,18 @@ impl ExtendedApi {
         mut self,
         range: &KeyRange,
         start_revision: i64,
-        selection: &PodSelection,
+        options: &WatchOptions,
     ) -> Result<WatchStream, Error> {
         let create_request = WatchCreateRequest {
             key: range.start.clone(),
             range_end: range.end.clone(),
             start_revision,
             progress_notify: true,
-            pod_selection: match selection {
+            pod_selection: match *options.selection {
                 PodSelection::Everything => Vec::new(),
-                PodSelection::Clusters(_) => selection.encode(),
+                PodSelection::Clusters(_) => options.selection.encode(),
             },
+            value_deltas: options.accepts_deltas,
         };
         let first_request = WatchRequest {
             create_request: Some(create_request),

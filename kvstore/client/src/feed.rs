@@ -7,6 +7,7 @@
 //! When the queue is full, the task stops reading, and later changes stay in the store's history.
 
 mod key_map;
+mod large_values;
 mod selection;
 mod state;
 #[cfg(test)]
@@ -27,11 +28,13 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::{Instrument, debug_span, info};
 
+pub(crate) use self::state::UNLIMITED_KEYS;
 use self::state::{FeedState, Input, Step};
 use self::watch::{CatchUpTimeout, Watch};
 use crate::backoff::delay;
 use crate::client::KvClient;
 use crate::error::ClientError;
+use crate::extended_api::WatchOptions;
 use crate::key_range::KeyRange;
 use crate::key_value::KeyValue;
 use crate::page::{Listed, PageLimit};
@@ -178,6 +181,7 @@ struct ReadState {
     watch: Option<Watch>,
     /// Whether a new watch has to report at once when it has caught up.
     needs_progress: bool,
+    accepts_deltas: bool,
     page_limit: PageLimit,
     catch_up_timeout: CatchUpTimeout,
 }
@@ -193,57 +197,43 @@ impl Source {
         mut selection: Option<SelectionSource>,
         mut rng: Rng,
     ) {
-        let prefix = &self.prefix;
         let mut state = FeedState::new(self.max_keys);
-        let mut reads = ReadState::default();
-        let mut queued_bytes = 0;
+        let mut reads = ReadState {
+            accepts_deltas: state.accepts_deltas(),
+            ..ReadState::default()
+        };
+        let mut queue = EventQueue {
+            sender: events,
+            queued_bytes: 0,
+        };
 
         loop {
-            if let Some(source) = &mut selection
-                && let Some(wanted) = source.wanted_now(&state)
-                && send_events(&events, state.select(wanted), &mut queued_bytes)
-                    .await
-                    .is_break()
+            let wanted = selection
+                .as_mut()
+                .and_then(|source| source.wanted_now(&state));
+            if let Some(wanted) = wanted
+                && queue.send(state.select(wanted)).await.is_break()
             {
                 return;
             }
 
-            // A watch has to be replaced when the pods that it should report have changed.
-            let step = state.step();
-            reads.watch.take_if(|watch| !step.can_use(&watch.selection));
-            reads.needs_progress = state.is_catching_up();
-
-            let is_extending = matches!(step, Step::Extend { .. });
-            let started = Instant::now();
-            let interrupting_source = selection.as_mut().filter(|_| state.can_pause_watch());
-            let result = tokio::select! {
-                result = self.read(step, &mut reads) => result,
-                () = changed(interrupting_source) => continue,
-            };
-            if is_extending && let Some(source) = &mut selection {
-                source.note_listing(started);
-            }
-
-            let input = match result {
-                Ok(input) => input,
-                Err(ClientError::RevisionGone { .. }) => Input::Compacted,
-                Err(error) => Input::Failed(error),
+            let Some(input) = self
+                .next_input(&state, &mut reads, selection.as_mut())
+                .await
+            else {
+                continue;
             };
             let ends_watch = matches!(input, Input::Failed(_) | Input::Compacted);
             let previous_failures = state.failures();
 
-            let new_events = state.handle(input);
-            if send_events(&events, new_events, &mut queued_bytes)
-                .await
-                .is_break()
-            {
+            if queue.send(state.handle(input)).await.is_break() {
                 return;
             }
 
             // Close the watch if it has ended, or if the state machine has gone back to listing.
             let needs_relist = reads.watch.is_some() && state.is_listing();
             if needs_relist {
-                info!(prefix, "watch history is lost, listing again");
+                info!(prefix = self.prefix, "watch history is lost, listing again");
             }
             if ends_watch || needs_relist {
                 reads.watch = None;
@@ -254,6 +244,36 @@ impl Source {
                 tokio::time::sleep(delay(state.failures(), rng.f64())).await;
             }
         }
+    }
+
+    /// Performs the read that `state` asks for. Returns `None` if the receiver wants another
+    /// selection before the watch has a message.
+    async fn next_input(
+        &self,
+        state: &FeedState,
+        reads: &mut ReadState,
+        mut selection: Option<&mut SelectionSource>,
+    ) -> Option<Input> {
+        // A watch has to be replaced when the pods that it should report have changed.
+        let step = state.step();
+        reads.watch.take_if(|watch| !step.can_use(&watch.selection));
+        reads.needs_progress = state.is_catching_up();
+
+        let is_extending = matches!(step, Step::Extend { .. });
+        let started = Instant::now();
+        let result = tokio::select! {
+            result = self.read(step, reads) => result,
+            () = changed(selection.as_deref_mut()), if state.can_pause_watch() => return None,
+        };
+        if is_extending && let Some(source) = selection {
+            source.note_listing(started);
+        }
+
+        Some(match result {
+            Ok(input) => input,
+            Err(ClientError::RevisionGone { .. }) => Input::Compacted,
+            Err(error) => Input::Failed(error),
+        })
     }
 
     /// Performs one read from the store: the next page of the key listing, or the next watch
@@ -269,6 +289,7 @@ impl Source {
         let ReadState {
             watch,
             needs_progress,
+            accepts_deltas,
             page_limit,
             catch_up_timeout,
         } = reads;
@@ -296,12 +317,16 @@ impl Source {
         let open_watch = if let Some(open_watch) = watch {
             open_watch
         } else {
+            let options = WatchOptions {
+                selection,
+                accepts_deltas: *accepts_deltas,
+            };
             let mut new_watch = Watch::open(
                 client.requests(),
                 prefix,
                 range,
                 start_revision,
-                selection,
+                options,
                 *progress_interval,
             )
             .await?;
@@ -363,27 +388,30 @@ async fn changed(source: Option<&mut SelectionSource>) {
     pending::<()>().await;
 }
 
-/// Queues key events for the receiver, and adds their size to `queued_bytes`. Once that exceeds
-/// [`QUEUE_BYTES`], waits for the queue to drain. Returns `Break` if the receiver is gone, or after
-/// the event that reports too many keys.
-async fn send_events(
-    queue: &mpsc::Sender<FeedEvent>,
-    events: Vec<FeedEvent>,
-    queued_bytes: &mut usize,
-) -> ControlFlow<()> {
-    for event in events {
-        let is_last = matches!(event, FeedEvent::TooManyKeys { .. });
-        *queued_bytes += event.bytes();
-        if queue.send(event).await.is_err() || is_last {
-            return ControlFlow::Break(());
-        }
-    }
+/// The queue from which the receiver of a feed takes its events.
+struct EventQueue {
+    sender: mpsc::Sender<FeedEvent>,
+    /// The size of the events that were queued since the queue was last seen empty.
+    queued_bytes: usize,
+}
 
-    if *queued_bytes > QUEUE_BYTES {
-        *queued_bytes = 0;
-        // Wait until the receiver has drained the event queue, by briefly reserving all of its
-        // capacity.
-        drop(queue.reserve_many(QUEUE_LEN).await);
+impl EventQueue {
+    /// Queues events, and waits for the queue to drain after every [`QUEUE_BYTES`]. Returns `Break`
+    /// if the receiver is gone, or after the event that reports too many keys.
+    async fn send(&mut self, events: Vec<FeedEvent>) -> ControlFlow<()> {
+        for event in events {
+            let is_last = matches!(event, FeedEvent::TooManyKeys { .. });
+            self.queued_bytes += event.bytes();
+            if self.sender.send(event).await.is_err() || is_last {
+                return ControlFlow::Break(());
+            }
+        }
+
+        if self.queued_bytes > QUEUE_BYTES {
+            self.queued_bytes = 0;
+            // Reserving the whole capacity waits until the receiver has drained the queue.
+            drop(self.sender.reserve_many(QUEUE_LEN).await);
+        }
+        ControlFlow::Continue(())
     }
-    ControlFlow::Continue(())
 }

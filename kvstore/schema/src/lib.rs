@@ -34,6 +34,7 @@ mod rejection;
 mod translation;
 pub mod unix_time;
 mod usage;
+mod value_delta;
 
 pub use address_range::{AddressRange, InvalidAddressRange};
 pub use cilium::{
@@ -89,3 +90,4 @@ pub use translation::{
     tunnel_network,
 };
 pub use usage::Usage;
+pub use value_delta::{ValueDelta, ValueEdit};

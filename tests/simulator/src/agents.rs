@@ -119,9 +119,12 @@ fn selection_of(agent: u32, peer_ids: RangeInclusive<u8>, peers: Shape) -> PodSe
         selection.add_identity(cluster_name(cluster).as_str(), workload);
     }
 
+    if peers.pods == 0 {
+        return selection;
+    }
+
     let mut rng = fastrand::Rng::with_seed(agent.into());
-    let clusters = peer_ids.cycle().take(CALLED_POD_COUNT);
-    for cluster in clusters.filter(|_| peers.pods > 0) {
+    for cluster in peer_ids.cycle().take(CALLED_POD_COUNT) {
         let index = rng.u32(..peers.pods);
         let address = peers.address_of(PodId { cluster, index });
         selection.add_address(cluster_name(cluster).as_str(), address.into());
@@ -145,6 +148,7 @@ async fn open_watch(
         key: format!("{prefix}/").into(),
         range_end: format!("{prefix}0").into(),
         pod_selection,
+        value_deltas: true,
         ..WatchCreateRequest::default()
     };
     let request = WatchRequest {

@@ -98,7 +98,11 @@ impl Selections {
     /// Returns the wanted selection if it is new, and needs no listing because the feed delivers
     /// everything anyway.
     pub(super) fn announce_without_listing(&mut self) -> Option<Arc<PodSelection>> {
-        let wanted = self.wanted.as_ref().filter(|_| !self.is_supported)?;
+        if self.is_supported {
+            return None;
+        }
+
+        let wanted = self.wanted.as_ref()?;
         let announced = self.announced.replace(Arc::clone(wanted));
 
         let is_new = announced.is_none_or(|announced| !Arc::ptr_eq(&announced, wanted));
@@ -137,6 +141,10 @@ impl Selections {
 
     /// Returns the wanted selection, if the store can apply it.
     pub(super) fn target(&self) -> Option<&Arc<PodSelection>> {
-        self.wanted.as_ref().filter(|_| self.is_supported)
+        if self.is_supported {
+            self.wanted.as_ref()
+        } else {
+            None
+        }
     }
 }

@@ -24,6 +24,7 @@ use landbridge_kvstore_schema::{NumericIdentity, OptionalPod, PEER_IP_PREFIX, Po
 
 use super::FeedEvent;
 use super::key_map::KeyMap;
+use super::large_values::LargeValues;
 use super::selection::Selections;
 use crate::error::ClientError;
 use crate::key_value::{Header, KeyValue};
@@ -33,17 +34,25 @@ use crate::page::{Page, Position};
 /// enough, because a single key can exceed a megabyte.
 const AVERAGE_KEY_BYTES: usize = 256;
 
+/// The key limit of a feed that trusts its store.
+pub(crate) const UNLIMITED_KEYS: usize = usize::MAX;
+
 /// A put or deletion of a key, as reported by a watch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Change {
     Put(KeyValue),
-    Delete { key: String, revision: i64 },
+    /// A put whose value is a [delta](landbridge_kvstore_schema::ValueDelta).
+    Delta(KeyValue),
+    Delete {
+        key: String,
+        revision: i64,
+    },
 }
 
 impl Change {
     pub(crate) fn revision(&self) -> i64 {
         match self {
-            Self::Put(key_value) => key_value.mod_revision,
+            Self::Put(key_value) | Self::Delta(key_value) => key_value.mod_revision,
             Self::Delete { revision, .. } => *revision,
         }
     }
@@ -146,6 +155,8 @@ pub(crate) struct FeedState {
     phase: Phase,
     delivered: KeyMap<Delivered>,
     selections: Selections,
+    /// `None` if the store is not trusted. It could otherwise fill the memory with large values.
+    large_values: Option<LargeValues>,
     /// The event stream ends if the number of watched keys exceeds this limit.
     max_keys: usize,
     cluster_id: Option<u64>,
@@ -170,6 +181,7 @@ impl FeedState {
             },
             delivered: KeyMap::new(),
             selections: Selections::new(),
+            large_values: (max_keys == UNLIMITED_KEYS).then(LargeValues::default),
             max_keys,
             cluster_id: None,
             reached: 0,
@@ -205,6 +217,10 @@ impl FeedState {
                 selection: Arc::clone(self.selections.watched()),
             },
         }
+    }
+
+    pub(crate) const fn accepts_deltas(&self) -> bool {
+        self.large_values.is_some()
     }
 
     pub(crate) const fn is_listing(&self) -> bool {
@@ -417,7 +433,7 @@ impl FeedState {
 
         let revision = self.reached;
         let deletions = unselected.into_iter().map(|(key, _)| {
-            self.delivered.remove(&key);
+            self.forget(&key);
             FeedEvent::Delete { key, revision }
         });
         deletions.collect()
@@ -443,7 +459,7 @@ impl FeedState {
             .filter(|(_, key)| key.list != self.lists)
             .collect();
         for (key, _) in deleted_keys {
-            self.delivered.remove(&key);
+            self.forget(&key);
             events.push(FeedEvent::Delete { key, revision });
         }
 
@@ -466,15 +482,35 @@ impl FeedState {
     /// Returns an upsert event for each listed key that the receiver lacks or has in another
     /// version, and records that the receiver now has these keys.
     fn upserts(&mut self, key_values: Vec<KeyValue>) -> Vec<FeedEvent> {
-        let selected = key_values
-            .into_iter()
-            .filter(|kv| optional_pod(kv).is_none_or(|pod| self.selections.is_listed(pod)));
-        let changed = selected.filter(|kv| {
-            let current = Delivered::new(kv, self.lists);
-            let previous = self.delivered.insert(&kv.key, current);
-            previous.is_none_or(|previous| previous.mod_revision != current.mod_revision)
-        });
-        changed.map(FeedEvent::Upsert).collect()
+        let mut events = Vec::new();
+        for record in key_values {
+            if optional_pod(&record).is_some_and(|pod| !self.selections.is_listed(pod)) {
+                continue;
+            }
+
+            let previous = self.remember(&record);
+            if previous.is_none_or(|previous| previous.mod_revision != record.mod_revision) {
+                events.push(FeedEvent::Upsert(record));
+            }
+        }
+        events
+    }
+
+    /// Records that the receiver gets `record`. Returns what it had under that key before.
+    fn remember(&mut self, record: &KeyValue) -> Option<Delivered> {
+        if let Some(large_values) = &mut self.large_values {
+            large_values.update(record);
+        }
+        self.delivered
+            .insert(&record.key, Delivered::new(record, self.lists))
+    }
+
+    /// Records that the receiver loses a key. Returns what it had under that key.
+    fn forget(&mut self, key: &str) -> Option<Delivered> {
+        if let Some(large_values) = &mut self.large_values {
+            large_values.remove(key);
+        }
+        self.delivered.remove(key)
     }
 
     /// Turns the key changes from a watch into events, and records the revision up to which the
@@ -500,6 +536,16 @@ impl FeedState {
             self.reached = self.reached.max(change.revision());
             events.extend(match change {
                 Change::Put(record) => self.put(record),
+                Change::Delta(delta) => {
+                    let large_values = self.large_values.as_ref();
+                    let Some(record) = large_values.and_then(|values| values.restore(delta)) else {
+                        // The store and the receiver disagree about the previous version.
+                        self.failures = self.failures.saturating_add(1);
+                        self.relist();
+                        break;
+                    };
+                    self.put(record)
+                }
                 Change::Delete { key, revision } => self.delete(key, revision),
             });
         }
@@ -514,9 +560,7 @@ impl FeedState {
     /// Returns the event for a put that the watch has reported. The put is a deletion for the
     /// receiver if it takes a pod out of the selection.
     fn put(&mut self, record: KeyValue) -> Option<FeedEvent> {
-        let previous = self
-            .delivered
-            .insert(&record.key, Delivered::new(&record, self.lists));
+        let previous = self.remember(&record);
 
         let pod = optional_pod(&record);
         let Some(unselected) = pod.filter(|pod| !self.selections.watched().includes(*pod)) else {
@@ -529,11 +573,11 @@ impl FeedState {
         }
 
         let deletion = self.delete(record.key, record.mod_revision);
-        deletion.filter(|_| previous.is_some())
+        previous.and(deletion)
     }
 
     fn delete(&mut self, key: String, revision: i64) -> Option<FeedEvent> {
-        self.delivered.remove(&key)?;
+        self.forget(&key)?;
         Some(FeedEvent::Delete { key, revision })
     }
 

@@ -13,7 +13,7 @@ use super::wire;
 use crate::call::Call;
 use crate::connection::Connection;
 use crate::error::ClientError;
-use crate::extended_api::WatchStream;
+use crate::extended_api::{WatchOptions, WatchStream};
 use crate::key_range::KeyRange;
 use crate::request::Requests;
 
@@ -73,7 +73,7 @@ impl Watch {
         prefix: &str,
         range: &KeyRange,
         from: i64,
-        selection: Arc<PodSelection>,
+        options: WatchOptions,
         progress_interval: Duration,
     ) -> Result<Self, ClientError> {
         // Start the watch one revision early, because revision `from` may not exist yet. Our store
@@ -82,7 +82,7 @@ impl Watch {
         let start_revision = (from - 1).max(1);
         let send = |connection: Arc<Connection>| {
             let api = connection.extended.clone();
-            let watch = api.watch(range, start_revision, &selection);
+            let watch = api.watch(range, start_revision, &options);
             async move { Ok(watch.await?) }
         };
 
@@ -93,7 +93,7 @@ impl Watch {
             connection,
             prefix: prefix.to_owned(),
             range: range.clone(),
-            selection,
+            selection: options.selection,
             has_caught_up: false,
             progress_interval,
         })

@@ -2,6 +2,7 @@
 
 use etcd_client::EventType;
 use etcd_client::proto::{PbEvent, PbWatchResponse};
+use landbridge_kvstore_schema::ValueDelta;
 
 use super::state::{Change, Input};
 use crate::call::Call;
@@ -64,22 +65,22 @@ pub(crate) fn decode(
 /// Decodes one watch event. The outer error describes a malformed event, and the inner error holds
 /// a key that is not UTF-8.
 fn change(event: PbEvent, range: &KeyRange) -> Result<Result<Change, Vec<u8>>, &'static str> {
-    let event_type =
-        EventType::try_from(event.r#type).map_err(|_| "an event has an unknown type")?;
+    let to_change: fn(KeyValue) -> Change = match EventType::try_from(event.r#type) {
+        Ok(EventType::Put) => Change::Put,
+        Ok(EventType::Delete) => |record| Change::Delete {
+            key: record.key,
+            revision: record.mod_revision,
+        },
+        Err(_) if event.r#type == ValueDelta::EVENT_TYPE => Change::Delta,
+        Err(_) => return Err("an event has an unknown type"),
+    };
+
     let key_value = event.kv.ok_or("an event has no key")?;
     if !range.contains(&key_value.key) {
         return Err("an event has a key outside of the watched range");
     }
 
-    Ok(
-        KeyValue::from_wire(key_value).map(|key_value| match event_type {
-            EventType::Put => Change::Put(key_value),
-            EventType::Delete => Change::Delete {
-                key: key_value.key,
-                revision: key_value.mod_revision,
-            },
-        }),
-    )
+    Ok(KeyValue::from_wire(key_value).map(to_change))
 }
 
 #[cfg(test)]
@@ -182,7 +183,7 @@ mod tests {
                 let Ok(message) = PbWatchResponse::decode(bytes) else { continue };
                 if let Ok((Input::Changes(_, changes), _)) = decoded(message) {
                     let is_in_range = |change: &Change| match change {
-                        Change::Put(kv) => kv.key.starts_with("k/"),
+                        Change::Put(kv) | Change::Delta(kv) => kv.key.starts_with("k/"),
                         Change::Delete { key, .. } => key.starts_with("k/"),
                     };
                     prop_assert!(changes.iter().all(is_in_range), "{changes:?}");

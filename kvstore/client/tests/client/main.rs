@@ -29,6 +29,7 @@ macro_rules! scenarios {
 
 mod certificates;
 mod feed;
+mod large_values;
 mod lease;
 mod proxy;
 mod requests;

@@ -19,6 +19,7 @@
 
 mod counters;
 mod delivery;
+mod deltas;
 mod hub;
 mod inbox;
 mod watches;
@@ -223,7 +224,11 @@ impl Session {
     /// Returns the next watch response that is ready to send. Events go before other responses.
     fn next_ready(&mut self) -> Option<pb::WatchResponse> {
         if let Some(delivery) = &mut self.delivery {
-            let part = delivery.next_part(self.service.settings().max_request_bytes);
+            let service = &self.service;
+            let deltas = service.watch_hub().deltas();
+            let part = delivery.next_part(service.settings().max_request_bytes, |record| {
+                deltas.event(record, service.engine())
+            });
             if let Some(part) = part {
                 return Some(pb::WatchResponse {
                     header: Some(self.service.header(part.revision)),

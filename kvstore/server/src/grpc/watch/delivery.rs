@@ -19,10 +19,19 @@ const EVENT_BYTES: usize = 64;
 #[derive(Debug)]
 pub(super) struct Delivery {
     pub(super) watch_id: i64,
-    fragment: bool,
+    format: Format,
     /// The store revision up to which the watch is up to date once all of `events` have been sent.
     revision: i64,
     events: Peekable<IntoIter<(Event, Option<KeyValue>)>>,
+}
+
+/// The forms of responses that a watch has asked for.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Format {
+    /// Whether one revision may be split over several responses.
+    pub(super) has_fragments: bool,
+    /// Whether large values may be sent as [deltas](super::deltas).
+    pub(super) has_deltas: bool,
 }
 
 /// The key change events that are sent together in one watch response.
@@ -38,10 +47,10 @@ pub(super) struct Part {
 }
 
 impl Delivery {
-    pub(super) fn new(watch_id: i64, fragment: bool, batch: WatchBatch) -> Self {
+    pub(super) fn new(watch_id: i64, format: Format, batch: WatchBatch) -> Self {
         Self {
             watch_id,
-            fragment,
+            format,
             revision: batch.revision,
             events: batch.events.into_iter().peekable(),
         }
@@ -50,8 +59,13 @@ impl Delivery {
     /// Returns the events for the next watch response, or `None` if all events have been sent.
     ///
     /// The response is limited to about `limit` bytes. It can be larger, because it always holds at
-    /// least one event, and a revision is split only if the watch accepts fragments.
-    pub(super) fn next_part(&mut self, limit: usize) -> Option<Part> {
+    /// least one event, and a revision is split only if the watch accepts fragments. Whole
+    /// values count against the limit, even if `delta_event` returns a shorter event for a record.
+    pub(super) fn next_part(
+        &mut self,
+        limit: usize,
+        delta_event: impl Fn(&KeyValue) -> Option<mvccpb::Event>,
+    ) -> Option<Part> {
         let mut events = Vec::new();
         let mut last_revision = 0;
         let mut bytes = 0;
@@ -59,7 +73,8 @@ impl Delivery {
         while let Some((event, previous)) = self.events.peek() {
             let same_revision = event.revision() == last_revision;
             let size = size(event, previous.as_ref());
-            let may_split_here = !events.is_empty() && (self.fragment || !same_revision);
+            let may_split_here =
+                !events.is_empty() && (self.format.has_fragments || !same_revision);
             if may_split_here && bytes + size > limit {
                 break;
             }
@@ -75,7 +90,12 @@ impl Delivery {
 
             bytes += size;
             last_revision = event.revision();
-            events.push(convert::event(event, previous.as_ref()));
+
+            let delta = match event.put() {
+                Some(record) if self.format.has_deltas && previous.is_none() => delta_event(record),
+                _ => None,
+            };
+            events.push(delta.unwrap_or_else(|| convert::event(event, previous.as_ref())));
             self.events.next();
         }
         if events.is_empty() {
@@ -147,8 +167,9 @@ mod tests {
         ) {
             let batch = batch(&revisions);
             let expected: Vec<mvccpb::Event> = batch.events.iter().map(|(event, _)| convert::event(event, None)).collect();
-            let mut delivery = Delivery::new(7, fragment, batch);
-            let parts: Vec<Part> = std::iter::from_fn(|| delivery.next_part(limit)).collect();
+            let format = Format { has_fragments: fragment, has_deltas: false };
+            let mut delivery = Delivery::new(7, format, batch);
+            let parts: Vec<Part> = std::iter::from_fn(|| delivery.next_part(limit, |_| None)).collect();
 
             prop_assert_eq!(parts.iter().flat_map(|part| part.events.clone()).collect::<Vec<_>>(), expected);
             prop_assert_eq!(parts.last().map(|part| (part.revision, part.fragment)), Some((100, false)));

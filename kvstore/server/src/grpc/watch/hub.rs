@@ -24,6 +24,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use landbridge_kvstore_store::{Event, KeyRange, WatchFilter, WatchIndex, WatcherId};
 
 use super::counters::{Counted, Gauge, WatchCounters};
+use super::deltas::Deltas;
 use super::inbox::{Inbox, InboxContents};
 use super::watches::ReadStore;
 use crate::engine::{ChangeFeed, Engine, NextChanges};
@@ -38,6 +39,7 @@ const REVISIONS_PER_TURN: usize = 256;
 pub(crate) struct Hub {
     feed: Arc<ChangeFeed>,
     counters: Arc<WatchCounters>,
+    deltas: Deltas,
     registry: Mutex<Registry>,
     position: AtomicI64,
 }
@@ -123,6 +125,7 @@ impl Hub {
         Arc::new(Self {
             feed,
             counters: Arc::default(),
+            deltas: Deltas::default(),
             registry: Mutex::new(registry),
             position,
         })
@@ -130,6 +133,10 @@ impl Hub {
 
     pub(crate) fn counters(&self) -> &Arc<WatchCounters> {
         &self.counters
+    }
+
+    pub(super) const fn deltas(&self) -> &Deltas {
+        &self.deltas
     }
 
     fn registry(&self) -> MutexGuard<'_, Registry> {

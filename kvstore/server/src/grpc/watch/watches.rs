@@ -26,7 +26,7 @@ use landbridge_kvstore_store::{Event, KeyRange, Store, WatchFilter, WatchStep, W
 
 use super::super::proto::etcdserverpb as pb;
 use super::counters::{Counted, Gauge};
-use super::delivery::Delivery;
+use super::delivery::{Delivery, Format};
 use super::hub::{HubStream, Registration};
 use crate::access::{AccessError, Permissions};
 use crate::engine::Engine;
@@ -78,7 +78,7 @@ struct Watch {
     selection: Option<Arc<WatchedPods>>,
     /// The start revision that the client requested, or 0 if the client did not specify one.
     start: i64,
-    fragment: bool,
+    format: Format,
     progress_notify: ProgressNotify,
     sync_state: SyncState,
     /// Whether the watch is in the stream's queue of watches that may have something to send.
@@ -292,7 +292,10 @@ impl Watches {
             range,
             selection,
             start: request.start_revision,
-            fragment: request.fragment,
+            format: Format {
+                has_fragments: request.fragment,
+                has_deltas: request.value_deltas,
+            },
             progress_notify: if request.progress_notify {
                 ProgressNotify::Idle
             } else {
@@ -544,7 +547,7 @@ impl Watches {
                         watch.progress_notify = ProgressNotify::EventsSent;
                     }
                     self.hub_stream.counters().sent(batch.events.len());
-                    return Some(Output::Events(Delivery::new(id, watch.fragment, batch)));
+                    return Some(Output::Events(Delivery::new(id, watch.format, batch)));
                 }
                 WatchStep::Compacted(oldest_revision) => {
                     self.remove(id);

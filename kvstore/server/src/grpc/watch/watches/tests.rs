@@ -112,7 +112,7 @@ impl Model {
         match output {
             Output::Events(mut delivery) => {
                 let id = delivery.watch_id;
-                while let Some(part) = delivery.next_part(1) {
+                while let Some(part) = delivery.next_part(1, |_| None) {
                     assert!(!part.fragment, "no watch has requested fragments");
                     let received: Vec<_> = part
                         .events
