@@ -146,6 +146,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         | Fault::OneWayPartition
         | Fault::DeadApiserver
         | Fault::CutOffWithoutStore
+        | Fault::CutOffNeededPods
         | Fault::LostTransitCluster => {
             if has_retries {
                 recovers(
@@ -232,16 +233,20 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             backend: B,
             reason: "Clients prefer clusters whose records are current.",
         },
-        Fault::LabelChange if client.needs_admin_role => Expectation::Denied {
-            deadline: RESTART_DEADLINE,
-            reason: "The policy no longer allows these requests.",
-        },
-        Fault::LabelChange if client.policy == Policy::Mtls => recovers(
-            RESTART_DEADLINE,
-            "The new identity needs a new certificate.",
-        ),
+        Fault::LabelChange | Fault::LabelChangeNeededPods if client.needs_admin_role => {
+            Expectation::Denied {
+                deadline: RESTART_DEADLINE,
+                reason: "The policy no longer allows these requests.",
+            }
+        }
+        Fault::LabelChange | Fault::LabelChangeNeededPods if client.policy == Policy::Mtls => {
+            recovers(
+                RESTART_DEADLINE,
+                "The new identity needs a new certificate.",
+            )
+        }
 
-        Fault::LabelChange if client.protocol.is_udp() => recovers(
+        Fault::LabelChange | Fault::LabelChangeNeededPods if client.protocol.is_udp() => recovers(
             RETRY_DEADLINE,
             "Datagrams are dropped until both nodes know the labels of the new identity.",
         ),
@@ -282,6 +287,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         Fault::None
         | Fault::DeniedClient
         | Fault::GreedyTenant
+        | Fault::GrowingSelection
         | Fault::ExhaustedQuota
         | Fault::ExhaustedMemory
         | Fault::ManyGateways
@@ -291,6 +297,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         | Fault::UnnumberedInterface
         | Fault::ForeignRoute
         | Fault::LabelChange
+        | Fault::LabelChangeNeededPods
         | Fault::AgentUpgrade
         | Fault::ProxyUpgrade
         | Fault::CrashedProxy
@@ -356,6 +363,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::OneWayPartition
         | Fault::DeadApiserver
         | Fault::CutOffWithoutStore
+        | Fault::CutOffNeededPods
         | Fault::RebootedNode
         | Fault::ReplacedNode => unreachable(&[B]),
         Fault::LostTransitCluster => unreachable(&[C]),
@@ -386,7 +394,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
             "The connection is reset if replacing the process takes more than 5 s.",
         ),
 
-        Fault::LabelChange
+        Fault::LabelChange | Fault::LabelChangeNeededPods
             if client.needs_admin_role && matches!(client.policy, Policy::Port | Policy::Mtls) =>
         {
             interrupted(
@@ -395,11 +403,13 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
                 "The policy no longer allows the connection, so its packets are dropped.",
             )
         }
-        Fault::LabelChange if client.needs_admin_role => interrupted(
-            &[A, B, C],
-            Ending::Error,
-            "The policy no longer allows the request, the stream or the tunnel.",
-        ),
+        Fault::LabelChange | Fault::LabelChangeNeededPods if client.needs_admin_role => {
+            interrupted(
+                &[A, B, C],
+                Ending::Error,
+                "The policy no longer allows the request, the stream or the tunnel.",
+            )
+        }
 
         Fault::CrashedProxy
         | Fault::CrashedProxyWithoutStore
@@ -417,6 +427,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         Fault::None
         | Fault::DeniedClient
         | Fault::GreedyTenant
+        | Fault::GrowingSelection
         | Fault::ExhaustedQuota
         | Fault::ExhaustedMemory
         | Fault::ManyGateways
@@ -434,6 +445,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::Drain
         | Fault::TunneledStore
         | Fault::LabelChange
+        | Fault::LabelChangeNeededPods
         | Fault::AgentUpgrade
         | Fault::ProxyUpgrade
         | Fault::CrashedProxy
@@ -467,6 +479,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
     match fault {
         Fault::None
         | Fault::DeniedClient
+        | Fault::GrowingSelection
         | Fault::RemovedRoutes
         | Fault::RemovedQdiscs
         | Fault::RemovedAddresses
@@ -474,6 +487,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         | Fault::Drain
         | Fault::TunneledStore
         | Fault::LabelChange
+        | Fault::LabelChangeNeededPods
         | Fault::AgentUpgrade
         | Fault::ProxyUpgrade
         | Fault::ForeignRoute
@@ -528,6 +542,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         Fault::LossyLink => node_problem(&["M0312", "b1"], &[B]),
         Fault::DeadApiserver
         | Fault::CutOffWithoutStore
+        | Fault::CutOffNeededPods
         | Fault::CrashedProxyWithoutStore
         | Fault::NewProxyWithoutStore
         | Fault::HangingWireguardWithoutStore => Diagnosis {

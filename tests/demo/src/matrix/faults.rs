@@ -95,6 +95,12 @@ pub enum Fault {
     ForgottenAddress,
     /// The same as `reused-address`, but all agents read the stores of other clusters directly (`--direct-peers`)
     ReusedAddressDirectPeers,
+    /// Nodes read only the pods that they need (`--pod-records needed`), and a new pod of another namespace on the clients' node has a policy that needs all pods
+    GrowingSelection,
+    /// The same as `label-change`, but nodes read only the pods that they need
+    LabelChangeNeededPods,
+    /// The same as `cut-off-without-store`, but nodes read only the pods that they need
+    CutOffNeededPods,
     /// Another program deletes all tc filters on the clients' node and on the node in cluster b. The agents use `--tc clsact`, as before Linux 6.6
     RemovedFilters,
     /// Another program deletes the bandwidth manager's `fq` qdiscs and a route on the clients' node. The agent restores them together
@@ -171,7 +177,7 @@ impl Fault {
     /// Whether a kind of client runs during this fault.
     pub fn applies_to(self, client: Client) -> bool {
         // The clients with the admin role differ from the others only if the role is revoked.
-        !client.needs_admin_role || self == Self::LabelChange
+        !client.needs_admin_role || matches!(self, Self::LabelChange | Self::LabelChangeNeededPods)
     }
 
     /// Returns why this machine cannot inject the fault, or `None` if it can.
@@ -187,6 +193,9 @@ impl Fault {
     pub(super) fn setup(self) -> Setup {
         match self {
             Self::ReusedAddressDirectPeers => Setup::DirectPeers,
+            Self::GrowingSelection | Self::LabelChangeNeededPods | Self::CutOffNeededPods => {
+                Setup::NeededPods
+            }
             Self::RemovedFilters => Setup::TcFilters,
             Self::RemovedQdiscs => Setup::BandwidthManager,
             Self::LostBorderNode
@@ -254,7 +263,7 @@ impl Fault {
                 scene.cluster_mut(Backend::A).kill_replica(CLIENT_NODE)?;
                 impair_uplink(scene, Impairment::CUT)?;
             }
-            Self::CutOffWithoutStore => {
+            Self::CutOffWithoutStore | Self::CutOffNeededPods => {
                 restart_agent_without_store(scene)?;
                 Self::CutOffCluster.inject(scene)?;
             }
@@ -290,6 +299,7 @@ impl Fault {
                 Self::ReusedAddress.inject(scene)?;
             }
             Self::GreedyTenant => tenant::move_in(scene, &[tenant::greedy_policy()])?,
+            Self::GrowingSelection => tenant::move_in(scene, &[tenant::deny_policy()])?,
             Self::OversizedService => tenant::move_in(scene, &tenant::oversized_service())?,
             Self::ManyExports => tenant::move_in(scene, &tenant::many_exports())?,
             Self::ForeignRoute => tenant::move_in(scene, &tenant::foreign_routes(scene))?,
@@ -308,7 +318,7 @@ impl Fault {
                 block_direct_store_connections(scene)?;
                 Self::Drain.inject(scene)?;
             }
-            Self::LabelChange => scene.label_client(CLIENT_LABELS)?,
+            Self::LabelChange | Self::LabelChangeNeededPods => scene.label_client(CLIENT_LABELS)?,
             Self::AgentUpgrade => {
                 scene.cluster_mut(Backend::A).restart_agent(0)?;
                 scene.cluster_mut(Backend::B).restart_agent(0)?;
@@ -376,6 +386,7 @@ impl Fault {
             Self::Partition | Self::OneWayPartition => self.change_blackholes(scene, "delete")?,
             Self::DeadApiserver
             | Self::CutOffWithoutStore
+            | Self::CutOffNeededPods
             | Self::CrashedProxyWithoutStore
             | Self::NewProxyWithoutStore
             | Self::HangingWireguardWithoutStore => {
@@ -393,13 +404,14 @@ impl Fault {
             Self::LostTransitCluster => borders::plug_in_transit_cluster(scene)?,
             Self::CutDirectPath | Self::LossyDirectPath => borders::mend_direct_path(scene)?,
             Self::Drain => scene.operate(&["undrain", "b"])?,
-            Self::LabelChange => scene.label_client(ADMIN_LABELS)?,
+            Self::LabelChange | Self::LabelChangeNeededPods => scene.label_client(ADMIN_LABELS)?,
             Self::DeadServerProxy | Self::LostCertificates => {
                 scene.cluster_mut(Backend::B).restart_agent(0)?;
             }
             Self::DeadClientProxy => scene.cluster_mut(Backend::A).restart_agent(0)?,
             Self::ManyGateways => tenant::check_room_and_delete_gateways(scene)?,
             Self::GreedyTenant
+            | Self::GrowingSelection
             | Self::OversizedService
             | Self::ManyExports
             | Self::ForeignRoute => {

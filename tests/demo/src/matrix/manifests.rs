@@ -137,7 +137,7 @@ pub(super) fn policies() -> Vec<Value> {
     ]
 }
 
-fn in_any_cluster(label: &str, value: &str) -> Value {
+pub(super) fn in_any_cluster(label: &str, value: &str) -> Value {
     json!([{
         "matchLabels": {label: value},
         "matchExpressions": [{"key": "io.cilium.k8s.policy.cluster", "operator": "Exists"}],

@@ -41,6 +41,8 @@ pub(super) const WIREGUARD: &str = "landbridge-wireguard";
 /// The cluster IDs of simulated peers follow those of the real clusters.
 const FIRST_SIMULATED_ID: u8 = 4;
 const MAX_SIMULATED_PEER_NODES: u32 = 1000;
+/// Above this number of nodes in other clusters, an agent reads only the pods that it needs.
+const LARGE_MESH_NODES: u32 = 1000;
 
 /// The settings with which all clusters start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +50,8 @@ pub(super) enum Setup {
     Default,
     /// Agents read the stores of other clusters directly.
     DirectPeers,
+    /// Agents read only the pods of other clusters that they need, as in a large mesh.
+    NeededPods,
     /// BPF programs are attached as tc filters, even if the kernel has tcx links.
     TcFilters,
     /// Agents install `fq` qdiscs to pace the traffic of pods.
@@ -110,8 +114,7 @@ impl Scene {
         let certificate = Certificate::generate()?;
 
         let clusters = thread::scope(|scope| {
-            let start =
-                |backend| start_cluster(&lab, programs, (setup, layout), backend, &certificate);
+            let start = |backend| start_cluster(&lab, settings, setup, backend, &certificate);
             let threads = Backend::ALL.map(|backend| scope.spawn(move || start(backend)));
             threads
                 .into_iter()
@@ -474,11 +477,12 @@ pub(super) fn wait_for_output(probe: &Process, text: &str) -> Result<()> {
 
 fn start_cluster(
     lab: &Lab,
-    programs: &Programs,
-    (setup, layout): (Setup, Option<Layout>),
+    settings: &Settings,
+    setup: Setup,
     backend: Backend,
     certificate: &Certificate,
 ) -> Result<Deployment> {
+    let layout = Layout::of(setup, settings.addresses);
     let name = backend.cluster();
     let folder = lab.data().join(format!("manifests-{name}"));
     fs::create_dir_all(&folder)?;
@@ -520,7 +524,7 @@ fn start_cluster(
     let mut agent_flags = vec!["--wireguard", "user-space", "--dsr-clusters", dsr_clusters];
     let mut apiserver_flags = vec!["--external-ip-cidr", EXTERNAL_IP_CIDRS];
     match setup {
-        Setup::Default | Setup::Detour | Setup::Transit => {}
+        Setup::Default | Setup::NeededPods | Setup::Detour | Setup::Transit => {}
         Setup::DirectPeers => {
             agent_flags.push("--direct-peers");
             apiserver_flags.push("--direct-peers");
@@ -529,9 +533,20 @@ fn start_cluster(
         Setup::BandwidthManager => agent_flags.push("--bandwidth-manager"),
     }
 
+    // Only cluster a is connected to the simulated peers, so the others would read all pods.
+    if setup == Setup::NeededPods || settings.simulated_nodes > LARGE_MESH_NODES {
+        agent_flags.extend(["--pod-records", "needed"]);
+    }
+
     let flags = Flags {
         agents: &agent_flags,
         apiservers: &apiserver_flags,
     };
-    Ok(Deployment::start_with(lab, name, programs, &folder, flags)?)
+    Ok(Deployment::start_with(
+        lab,
+        name,
+        &settings.programs,
+        &folder,
+        flags,
+    )?)
 }

@@ -38,6 +38,19 @@ pub(super) fn greedy_policy() -> Value {
     })
 }
 
+/// Returns a policy that denies pods of any cluster by label, for which a node has to read all pods.
+pub(super) fn deny_policy() -> Value {
+    json!({
+        "apiVersion": "cilium.io/v2",
+        "kind": "CiliumNetworkPolicy",
+        "metadata": {"namespace": NAMESPACE, "name": "no-databases"},
+        "spec": {
+            "endpointSelector": {},
+            "egressDeny": [{"toEndpoints": manifests::in_any_cluster("app", "database")}],
+        },
+    })
+}
+
 /// Returns a Service and its endpoint slice. The slice is small, but each of its 500 ports applies to each of its 200 addresses.
 pub(super) fn oversized_service() -> [Value; 2] {
     let endpoints: Vec<_> = (1..=200)
