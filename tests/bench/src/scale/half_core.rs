@@ -5,6 +5,7 @@
 
 use std::fs;
 use std::sync::mpsc::{RecvTimeoutError, Sender, channel};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -13,11 +14,14 @@ use landbridge_lab::Host;
 use rustix::process::{Pid, Signal, kill_process};
 use rustix::thread::{CpuSet, sched_getaffinity, sched_setaffinity};
 
-const PROGRAMS: [&str; 2] = ["landbridge-agent", "landbridge-wireguard"];
+const AGENT: &str = "landbridge-agent";
+const WIREGUARD: &str = "landbridge-wireguard";
 const HALF_PERIOD: Duration = Duration::from_millis(50);
 
 /// The programs are no longer stopped once this is dropped.
 pub(super) struct HalfCore {
+    /// The names of the programs to stop. The lock is held while they are stopped.
+    programs: Arc<Mutex<&'static [&'static str]>>,
     stop: Sender<()>,
     thread: Option<JoinHandle<()>>,
 }
@@ -30,16 +34,35 @@ impl HalfCore {
         let mut one_cpu = CpuSet::new();
         one_cpu.set(first.context("this process may use no CPU")?);
 
+        let programs = Arc::new(Mutex::new(&[AGENT, WIREGUARD][..]));
+        let thread_programs = Arc::clone(&programs);
         let (stop, stopped) = channel();
         let thread = thread::spawn(move || {
             while stopped.recv_timeout(HALF_PERIOD) == Err(RecvTimeoutError::Timeout) {
-                throttle(&node, &one_cpu);
+                let programs = thread_programs
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner);
+                throttle(&node, &programs, &one_cpu);
             }
         });
         Ok(Self {
+            programs,
             stop,
             thread: Some(thread),
         })
+    }
+
+    /// Runs `restart` while only the agent is stopped. Linux would otherwise end the WireGuard
+    /// process with SIGHUP, as it does with any stopped process group that loses its parent.
+    pub(super) fn restart_agent<T>(&self, restart: impl FnOnce() -> T) -> T {
+        let set_programs = |programs| {
+            *self.programs.lock().unwrap_or_else(PoisonError::into_inner) = programs;
+        };
+
+        set_programs(&[AGENT][..]);
+        let outcome = restart();
+        set_programs(&[AGENT, WIREGUARD][..]);
+        outcome
     }
 }
 
@@ -51,9 +74,9 @@ impl Drop for HalfCore {
 }
 
 /// Stops the programs for half a period. Errors are ignored, because a program may exit at any time.
-fn throttle(node: &Host, one_cpu: &CpuSet) {
-    let running = PROGRAMS
-        .into_iter()
+fn throttle(node: &Host, programs: &[&str], one_cpu: &CpuSet) {
+    let running = programs
+        .iter()
         .filter_map(|program| node.find_process(program));
     let pids: Vec<_> = running.filter_map(to_pid).collect();
 

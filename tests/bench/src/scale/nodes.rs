@@ -110,7 +110,7 @@ pub(super) fn measure(programs: &Programs, scale: Scale, figures: &mut Figures) 
     figures.set(CPU_AT_REST, rest.cpu_percent);
     figures.set(MEMORY, scene.node_memory_mib()?);
 
-    restart_and_rotate(&mut scene, &traffic, figures)?;
+    restart_and_rotate(&mut scene, &traffic, None, figures)?;
     kill_node_in_use(&scene, figures)?;
 
     // These packets come last, because their sessions would count as nodes in use.
@@ -133,10 +133,10 @@ pub(super) fn measure_with_half_a_core(
     figures: &mut Figures,
 ) -> Result<()> {
     let mut scene = start(programs, shape(scale))?;
-    let _limit = HalfCore::start(scene.node.clone())?;
+    let limit = HalfCore::start(scene.node.clone())?;
 
     let traffic = make_first_contact(&scene, figures)?;
-    restart_and_rotate(&mut scene, &traffic, figures)?;
+    restart_and_rotate(&mut scene, &traffic, Some(&limit), figures)?;
     kill_node_in_use(&scene, figures)
 }
 
@@ -203,7 +203,12 @@ fn make_first_contact(scene: &Scene, figures: &mut Figures) -> Result<Traffic> {
     Traffic::start(scene, 1)
 }
 
-fn restart_and_rotate(scene: &mut Scene, traffic: &Traffic, figures: &mut Figures) -> Result<()> {
+fn restart_and_rotate(
+    scene: &mut Scene,
+    traffic: &Traffic,
+    limit: Option<&HalfCore>,
+    figures: &mut Figures,
+) -> Result<()> {
     // The first phase includes everything before the restart.
     end_phase(
         scene,
@@ -213,7 +218,10 @@ fn restart_and_rotate(scene: &mut Scene, traffic: &Traffic, figures: &mut Figure
     )?;
 
     let agent_start = scene.log_position();
-    scene.cluster.restart_agent(0)?;
+    match limit {
+        Some(limit) => limit.restart_agent(|| scene.cluster.restart_agent(0))?,
+        None => scene.cluster.restart_agent(0)?,
+    }
     scene.wait_until_applied()?;
     sleep(VERDICT_TIME);
 
