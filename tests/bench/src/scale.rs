@@ -54,7 +54,7 @@ enum Case {
     Cluster,
     /// A node with 100,000 policy entries
     Policies,
-    /// 254 peers of 1,000 nodes compared with 4 such peers, in this build
+    /// 4, 16, 70 and 254 peers of 1,000 nodes, in this build only
     Growth,
 }
 
@@ -143,15 +143,15 @@ impl Case {
         }
     }
 
-    const fn metrics(self) -> &'static [Metric] {
+    fn metrics(self) -> Vec<Metric> {
         match self {
-            Self::Nodes => nodes::METRICS,
-            Self::HalfCore => nodes::HALF_CORE_METRICS,
-            Self::Reports => reports::METRICS,
-            Self::Pods => pods::METRICS,
-            Self::Cluster => cluster::METRICS,
-            Self::Policies => policies::METRICS,
-            Self::Growth => growth::METRICS,
+            Self::Nodes => nodes::METRICS.to_vec(),
+            Self::HalfCore => nodes::HALF_CORE_METRICS.to_vec(),
+            Self::Reports => reports::METRICS.to_vec(),
+            Self::Pods => pods::METRICS.to_vec(),
+            Self::Cluster => cluster::METRICS.to_vec(),
+            Self::Policies => policies::METRICS.to_vec(),
+            Self::Growth => growth::metrics(),
         }
     }
 
