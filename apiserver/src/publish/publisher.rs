@@ -1,14 +1,17 @@
 //! Elects the apiserver replica that writes the cluster's objects to the store. Each replica waits
 //! for the publisher lock, and then publishes until it loses the lock.
 
+use std::future::poll_fn;
+use std::pin::pin;
 use std::time::Duration;
 
 use landbridge_daemon::chain;
 use landbridge_daemon::metrics::metrics::histogram::{Histogram, exponential_buckets};
 use landbridge_kvstore_client::{ClientError, Fence, KvClient};
 use landbridge_objects::LatestObjects;
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, block_in_place};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -244,7 +247,7 @@ impl Publisher {
                 LockOutcome::Release
             }
             () = lock.lost() => LockOutcome::Lost,
-            () = self.publish() => LockOutcome::Lost,
+            () = off_the_runtime(self.publish()) => LockOutcome::Lost,
         };
 
         self.fence.send_replace(None);
@@ -291,6 +294,18 @@ impl Publisher {
     }
 }
 
+/// Runs a future that may compute for seconds between two awaits, as the publisher does in a large
+/// cluster. The runtime's other work moves to another thread first. It could otherwise stall, so
+/// that Raft would miss heartbeats, and the publisher would lose its own lock.
+async fn off_the_runtime<T>(future: impl Future<Output = T>) -> T {
+    let mut future = pin!(future);
+    if Handle::current().runtime_flavor() != RuntimeFlavor::MultiThread {
+        return future.await;
+    }
+
+    poll_fn(|context| block_in_place(|| future.as_mut().poll(context))).await
+}
+
 /// Releases the publisher lock. Gives up after `ttl`, when the lock's lease expires anyway.
 async fn release(lock: Lock, ttl: Duration) {
     match timeout(ttl, lock.release()).await {
@@ -301,3 +316,24 @@ async fn release(lock: Lock, ttl: Duration) {
 }
 
 const STORE_PROBLEM: &str = "the publisher cannot use the store and will retry";
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_the_publisher_computes() {
+        let computation = async {
+            let (sender, receiver) = mpsc::channel();
+            tokio::spawn(async move { sender.send(()) });
+
+            // This blocks the thread until the other task has run.
+            receiver.recv_timeout(Duration::from_secs(30))
+        };
+
+        let outcome = tokio::spawn(off_the_runtime(computation)).await.unwrap();
+        assert_eq!(outcome, Ok(()));
+    }
+}

@@ -23,9 +23,8 @@ use landbridge_kvstore_schema::{
 use landbridge_objects::control_plane::{Allocations, ReleasedAllocations, complete};
 use landbridge_objects::source::brake::{Brake, HOLD_TIME};
 use landbridge_objects::{LatestObjects, Objects};
-use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::watch;
-use tokio::task::{JoinSet, block_in_place};
+use tokio::task::JoinSet;
 use tokio::time::{Interval, MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
@@ -599,10 +598,8 @@ impl<'a> Session<'a> {
         // per-namespace quotas.
         let mut declared = self.imports.add_to(&declared, self.facts, mesh.exports());
         self.replaced_nodes.remove_from(&mut declared);
-        compute(|| {
-            self.admission.apply_to(&mut declared);
-            self.gateways.add_services(&mut declared, self.facts);
-        });
+        self.admission.apply_to(&mut declared);
+        self.gateways.add_services(&mut declared, self.facts);
 
         // Kubernetes assigns cluster IPs, node ports and pod CIDRs itself. For objects that come
         // from manifests, the publisher has to assign them.
@@ -672,11 +669,8 @@ impl<'a> Session<'a> {
 
     /// Computes the records that differ from the store, and writes them in batches.
     async fn write_changed_records(&mut self, now: SystemTime) -> Result<(), ClientError> {
-        let mut batches = self
-            .publication
-            .writes(now)
-            .filter(|writes| !writes.is_empty());
-        while let Some(writes) = compute(|| batches.next()) {
+        let batches = self.publication.writes(now);
+        for writes in batches.filter(|writes| !writes.is_empty()) {
             let count = writes.len();
             self.revision = self.client.apply(writes).await?;
             debug!(writes = count, revision = self.revision, "published");
@@ -816,16 +810,6 @@ fn delayed_interval(period: Duration) -> Interval {
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks.reset();
     ticks
-}
-
-/// Runs CPU-bound work that may take a second. Other tasks are moved off the thread first, because
-/// Raft would otherwise miss heartbeats.
-fn compute<T>(work: impl FnOnce() -> T) -> T {
-    if Handle::current().runtime_flavor() == RuntimeFlavor::MultiThread {
-        block_in_place(work)
-    } else {
-        work()
-    }
 }
 
 /// Returns the rest of a valid key after `prefix`.
