@@ -38,7 +38,8 @@ const LARGE_SERVICE: &str = "large";
 pub(super) fn measure(programs: &Programs, scale: Scale, figures: &mut Figures) -> Result<()> {
     let shape = Shape {
         pods: scale.of(150_000),
-        services: scale.of(10_000),
+        // The services that are added later have to fit into the namespace's budget of 10,000.
+        services: scale.of(9_990),
         backends: 15,
         ..Shape::of_nodes(scale.of(5000))
     };
