@@ -87,7 +87,8 @@ impl Default for MapSizes {
             cidrs: 1 << 18,
             endpoints: 1 << 12,
             policy: 1 << 18,
-            nodes: 1 << 18,
+            // 255 clusters of 1,000 dual-stack nodes use half of this.
+            nodes: 1 << 20,
             services: 1 << 16,
             backends: BACKENDS_LEN,
             tables: MAGLEV_LEN,
