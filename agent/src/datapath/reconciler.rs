@@ -88,6 +88,9 @@ const AUDIT_INTERVAL: Duration = Duration::from_secs(10);
 /// The pause before everything is recomputed merely to see whether problems are solved, as a
 /// multiple of the CPU time that the last full recomputation took.
 const PROBLEM_CHECK_FACTOR: u32 = 100;
+/// A reconciliation that changes more nodes than this leaves enough temporary memory behind to be
+/// worth returning to the operating system.
+const MANY_NODES: usize = 256;
 /// How often the reconciler checks whether a background resize of the BPF maps has finished.
 const GROWTH_INTERVAL: Duration = Duration::from_millis(50);
 /// How often the wall clock is checked while waiting for a scheduled change in the distribution of
@@ -129,6 +132,8 @@ pub(crate) struct Reconciler {
     full_pass_cpu_time: Duration,
     /// The earliest time at which outdated problems may cause a full recomputation.
     next_problem_check: Instant,
+    /// When the temporary memory of the last large change is returned to the operating system.
+    trim_heap_at: Option<Instant>,
     /// Whether pod sockets must be checked for stale backends, because a backend, an address or a
     /// node has gone away since the last check.
     are_sockets_stale: bool,
@@ -224,6 +229,7 @@ impl Reconciler {
             without_backends: Arc::default(),
             is_dirty: true,
             next_pass: Instant::now(),
+            trim_heap_at: None,
             are_sockets_stale: true,
             inputs,
             outputs,
@@ -626,6 +632,14 @@ impl Reconciler {
             self.mesh.recompute();
         }
 
+        if self
+            .trim_heap_at
+            .take_if(|due| *due <= Instant::now())
+            .is_some()
+        {
+            block_in_place(heap::trim);
+        }
+
         // Reading the routes is the only part of an audit that grows with the mesh.
         self.time_since_route_audit += AUDIT_INTERVAL;
         if self.time_since_route_audit < audit_interval(self.datapath.routes().len()) {
@@ -710,6 +724,11 @@ impl Reconciler {
 
         // Probes need the routes, and writing thousands of them takes longer than a probe's timeout.
         self.update_probe_targets(scope, &nodes);
+
+        // The tasks for WireGuard and for probes need some time to work off the change.
+        if scope == PassScope::Everything || nodes.len() > MANY_NODES {
+            self.trim_heap_at = Some(Instant::now() + AUDIT_INTERVAL);
+        }
         scope
     }
 
