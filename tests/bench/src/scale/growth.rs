@@ -101,6 +101,8 @@ fn measure_size(
     };
 
     let mut scene = Scene::start(programs, plan)?;
+    // The nodes of a cluster share the work of watching its peers, so the real node needs neighbours.
+    scene.add_own_objects(Shape::of_nodes(peers.nodes - 1))?;
     scene.add_services(peers.services)?;
     scene.connect_peers()?;
     let _traffic = Traffic::start(&scene, peers.services)?;
