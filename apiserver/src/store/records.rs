@@ -6,7 +6,12 @@ use std::sync::Arc;
 use landbridge_daemon::{Tasks, chain};
 use landbridge_kvstore_client::{FeedEvent, KeyValue, KvClient};
 use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
 use tracing::warn;
+
+/// The pause after a snapshot, as a multiple of the time that it took. A snapshot copies all
+/// records, so one for each change would take quadratic time when thousands of nodes arrive.
+const PAUSE_FACTOR: u32 = 9;
 
 /// A snapshot of the decoded store records under one key prefix.
 #[derive(Debug)]
@@ -52,8 +57,7 @@ pub fn has_record<K, T>(view: &RecordView<K, T>, is_match: impl Fn(&T) -> bool) 
         .is_some_and(|view| view.records.values().any(is_match))
 }
 
-/// Sends a new snapshot of the watched store records after each change, until the future is
-/// dropped.
+/// Sends a new snapshot of the watched store records after changes, until the future is dropped.
 async fn watch_records<K: Ord + Clone, T: Clone>(
     client: KvClient,
     prefix: String,
@@ -61,53 +65,94 @@ async fn watch_records<K: Ord + Clone, T: Clone>(
     sender: watch::Sender<Option<Arc<Records<K, T>>>>,
 ) {
     let mut feed = client.feed(&prefix);
-    let mut by_key: BTreeMap<String, (K, T)> = BTreeMap::new();
-    let mut unreadable = BTreeMap::new();
-    let mut is_complete = false;
-    while let Some(event) = feed.next().await {
+    let mut records = DecodedRecords::new(prefix);
+    let mut next_snapshot = Instant::now();
+
+    loop {
+        tokio::select! {
+            event = feed.next() => match event {
+                Some(event) => records.apply(event, &decode),
+                None => return,
+            },
+            () = sleep_until(next_snapshot), if records.needs_snapshot() => {}
+        }
+
+        let started = Instant::now();
+        if records.needs_snapshot() && started >= next_snapshot {
+            sender.send_replace(Some(Arc::new(records.take_snapshot())));
+            next_snapshot = Instant::now() + started.elapsed() * PAUSE_FACTOR;
+        }
+    }
+}
+
+/// The current records under one key prefix, by store key.
+struct DecodedRecords<K, T> {
+    prefix: String,
+    by_key: BTreeMap<String, (K, T)>,
+    unreadable: BTreeMap<String, String>,
+    /// Whether the initial list is complete. Subscribers must never see a partial list.
+    is_complete: bool,
+    /// Whether anything has changed since the last snapshot.
+    has_changes: bool,
+}
+
+impl<K: Ord + Clone, T: Clone> DecodedRecords<K, T> {
+    const fn new(prefix: String) -> Self {
+        Self {
+            prefix,
+            by_key: BTreeMap::new(),
+            unreadable: BTreeMap::new(),
+            is_complete: false,
+            has_changes: false,
+        }
+    }
+
+    fn apply(&mut self, event: FeedEvent, decode: impl Fn(&KeyValue) -> Result<(K, T), String>) {
         match event {
             FeedEvent::Upsert(key_value) => match decode(&key_value) {
                 Ok(record) => {
-                    unreadable.remove(&key_value.key);
-                    by_key.insert(key_value.key, record);
+                    self.unreadable.remove(&key_value.key);
+                    self.by_key.insert(key_value.key, record);
                 }
                 Err(error) => {
                     warn!(
                         key = key_value.key,
                         error, "cannot decode a record of the local store"
                     );
-                    by_key.remove(&key_value.key);
-                    unreadable.insert(key_value.key, error);
+                    self.by_key.remove(&key_value.key);
+                    self.unreadable.insert(key_value.key, error);
                 }
             },
             FeedEvent::Delete { key, .. } => {
-                by_key.remove(&key);
-                unreadable.remove(&key);
+                self.by_key.remove(&key);
+                self.unreadable.remove(&key);
             }
-            FeedEvent::Synced { .. } => is_complete = true,
+            FeedEvent::Synced { .. } => self.is_complete = true,
             FeedEvent::Progress { .. }
             | FeedEvent::Relisting
             | FeedEvent::Selected(_)
-            | FeedEvent::TooManyKeys { .. } => {
-                continue;
-            }
+            | FeedEvent::TooManyKeys { .. } => return,
             FeedEvent::Interrupted { error } => {
                 warn!(
-                    prefix,
+                    prefix = self.prefix,
                     error = chain(&error),
                     "lost the connection to the local store"
                 );
-                continue;
+                return;
             }
         }
+        self.has_changes = true;
+    }
 
-        // Send no snapshot during the initial list, so that subscribers never see a partial list.
-        if is_complete {
-            let records = by_key.values().cloned().collect();
-            sender.send_replace(Some(Arc::new(Records {
-                records,
-                unreadable: unreadable.clone(),
-            })));
+    const fn needs_snapshot(&self) -> bool {
+        self.is_complete && self.has_changes
+    }
+
+    fn take_snapshot(&mut self) -> Records<K, T> {
+        self.has_changes = false;
+        Records {
+            records: self.by_key.values().cloned().collect(),
+            unreadable: self.unreadable.clone(),
         }
     }
 }
