@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use landbridge_lab::Programs;
 use landbridge_simulator::{NodeId, OWN_CLUSTER, Shape, cluster_name, manifests};
 use serde_json::{Value, json};
@@ -78,20 +78,19 @@ fn add_node_ports(scene: &Scene, shape: Shape) -> Result<()> {
     Ok(())
 }
 
-/// Kills nodes that the agent does not probe by itself, and lets their watchers tell it.
+/// Kills the nodes that follow the real node in name order, which it watches. Without traffic, it
+/// would ignore the death of any other node.
 fn kill_nodes(scene: &Scene, shape: Shape) -> Result<()> {
-    for index in shape.nodes - CHANGE_COUNT..shape.nodes {
-        let node = NodeId {
-            cluster: OWN_CLUSTER,
-            index,
-        };
-        let log_start = scene.log_position();
+    let nodes = (0..shape.nodes).map(|index| NodeId {
+        cluster: OWN_CLUSTER,
+        index,
+    });
+    let mut nodes: Vec<_> = nodes.collect();
+    nodes.sort_by_cached_key(|node| node.name());
 
+    for &node in nodes.iter().take(CHANGE_COUNT as usize) {
+        let log_start = scene.log_position();
         scene.mesh.nodes.kill(node);
-        ensure!(
-            scene.mesh.nodes.send_notice_about(node),
-            "no node can send a notice"
-        );
 
         let name = format!("{}/{}", cluster_name(OWN_CLUSTER), node.name());
         scene.wait_for_dead_verdict(&name, log_start)?;
