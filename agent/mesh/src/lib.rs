@@ -75,7 +75,6 @@ pub use mesh::{
 };
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};
-pub use nodes::topology::MeshNode;
 pub use policy::{
     Allowed, HttpMatcher, NameSelector, NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch,
     PolicyName, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget, RuleList,
@@ -83,6 +82,7 @@ pub use policy::{
 };
 pub use prefilter::Prefilter;
 pub use problem::{ApplyError, Problem};
+pub use records::MeshNode;
 pub use routing::{
     ListenerPort, RouteEntry, RouteTable, RouteTables, RoutedListener, RoutedRequest, Routing,
     changed_path, routed_host,

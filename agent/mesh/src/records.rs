@@ -9,6 +9,7 @@
 //! A record can arrive before the cluster configuration that contains the cluster ID. The result
 //! does not depend on the order of arrival.
 
+mod node;
 mod remote_service;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -21,9 +22,10 @@ use landbridge_kvstore_schema::{
     RecordError, RecordName,
 };
 
+pub use self::node::MeshNode;
+pub(crate) use self::node::{NodeRecord, is_unicast};
 pub(crate) use self::remote_service::RemoteService;
 use crate::address_ranges::{Blocks, Range, Ranges};
-use crate::nodes::topology::NodeRecord;
 
 /// The nodes, identities, IPs and services that one cluster publishes in the store. These records
 /// are decoded once the cluster ID is known.

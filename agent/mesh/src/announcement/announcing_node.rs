@@ -24,8 +24,8 @@ use landbridge_kvstore_schema::{LocalService, NamespacedName, ObjectName, Traffi
 
 use crate::announcement::address_claims::ClaimKind;
 use crate::names::{LocalEndpoint, NodeRef};
-use crate::nodes::topology::MeshNode;
 use crate::policy::hash;
+use crate::records::MeshNode;
 use crate::services::Services;
 
 const EXCLUDED: &str = "node.kubernetes.io/exclude-from-external-load-balancers";

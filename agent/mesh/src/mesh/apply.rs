@@ -14,8 +14,8 @@ use super::hosts::KUBERNETES_API;
 use super::{BlockUsers, Mesh, Peer};
 use crate::ApplyError;
 use crate::address_ranges::Range;
-use crate::nodes::topology::{Claim, NodeRecord, Topology};
-use crate::records::{Records, own_record, set_record};
+use crate::nodes::topology::{Claim, Topology};
+use crate::records::{NodeRecord, Records, own_record, set_record};
 
 /// The prefixes of the store keys that agents read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

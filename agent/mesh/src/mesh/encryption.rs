@@ -12,7 +12,8 @@ use landbridge_kvstore_schema::{
 
 use super::Mesh;
 use crate::address_ranges::{Range, Ranges, cidr_key, covers};
-use crate::nodes::topology::{Topology, is_unicast};
+use crate::nodes::topology::Topology;
+use crate::records::is_unicast;
 use crate::{EncryptedNode, EncryptedNodes, Encryption, EncryptionPlan, MeshNode, NodeChange};
 
 impl Mesh {

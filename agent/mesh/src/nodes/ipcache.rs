@@ -23,8 +23,8 @@ use crate::address_ranges::{Range, cidr_key, covers};
 use crate::names::NodeRef;
 use crate::nodes::address_quotas::Demand;
 use crate::nodes::numbers::NodeNumbers;
-use crate::nodes::topology::{Claim, MeshNode, Topology};
-use crate::records::{IpOwner, Records};
+use crate::nodes::topology::{Claim, Topology};
+use crate::records::{IpOwner, MeshNode, Records};
 use crate::{LocalNode, Problem};
 
 /// The ipcache entry for each of this node's own addresses.

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 
 use landbridge_kvstore_schema::ClusterName;
 
-use crate::nodes::topology::MeshNode;
+use crate::records::MeshNode;
 use crate::{FullMap, MapLimits, Problem};
 
 #[derive(Clone, Debug, Default)]

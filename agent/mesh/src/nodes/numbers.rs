@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use landbridge_bpf_maps::{Address, NodeEntry, NodeNumber};
 
 use crate::names::NodeRef;
-use crate::nodes::topology::MeshNode;
+use crate::records::MeshNode;
 
 #[derive(Clone, Debug)]
 pub(crate) struct NodeNumbers {

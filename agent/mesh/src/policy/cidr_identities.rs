@@ -12,7 +12,7 @@ use landbridge_kvstore_schema::IpPrefix;
 
 use super::rule_sets::hash;
 use crate::address_ranges::{cidr_key, shortened};
-use crate::nodes::topology::MeshNode;
+use crate::records::MeshNode;
 
 /// The CIDRs that appear in the policy rules for the pods of this node.
 #[derive(Clone, Debug, Default)]

@@ -11,7 +11,7 @@ use landbridge_bpf_maps::{ServiceKey, ServiceSettings};
 use landbridge_kvstore_schema::ClusterName;
 
 use crate::ServiceSpec;
-use crate::nodes::topology::MeshNode;
+use crate::records::MeshNode;
 
 pub(crate) const LOCALHOSTS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::LOCALHOST),

@@ -11,7 +11,8 @@ use landbridge_kvstore_schema::IpPrefix;
 use super::{Difference, NodeChange};
 use crate::address_ranges::{Range, cidr_key};
 use crate::nodes::ipcache;
-use crate::nodes::topology::{MeshNode, Topology};
+use crate::nodes::topology::Topology;
+use crate::records::MeshNode;
 use crate::{MapContents, Mesh};
 
 type Cidrs = BTreeMap<CidrKey, IpcacheEntry>;

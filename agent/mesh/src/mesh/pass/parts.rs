@@ -16,9 +16,9 @@ use crate::nodes::address_quotas::AddressQuotas;
 use crate::nodes::ipcache::{self, Ipcache};
 use crate::nodes::node_quota::NodeQuota;
 use crate::nodes::numbers;
-use crate::nodes::topology::{MeshNode, Topology};
+use crate::nodes::topology::Topology;
 use crate::policy::{EndpointRules, HOST, IpFamilies, Policies, Subject};
-use crate::records::RemoteService;
+use crate::records::{MeshNode, RemoteService};
 use crate::services::{ServicesInMaps, host_ports, node_ports};
 use crate::{Mesh, OtherCni, Problem, ProxyRules, ServiceSpec, policy};
 
