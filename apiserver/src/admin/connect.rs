@@ -20,7 +20,7 @@ use std::time::{Duration, SystemTime};
 
 use landbridge_api::admin::{AddPeerRequest, AddPeerResponse, DescribeClusterResponse};
 use landbridge_checks::Version;
-use landbridge_kvstore_client::{KeyValue, KvClient};
+use landbridge_kvstore_client::{ClientError, KeyValue, KvClient};
 use landbridge_kvstore_peers::node_cidrs::allows;
 use landbridge_kvstore_schema::unix_time::{unix_micros, unix_seconds};
 use landbridge_kvstore_schema::{
@@ -30,7 +30,7 @@ use landbridge_kvstore_schema::{
 use landbridge_objects::addresses::{Ipam, local_addresses, url_host};
 use landbridge_pki::user::User;
 use landbridge_pki::{Certificate, Pki};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use tracing::info;
 
 use super::AdminContext;
@@ -54,12 +54,10 @@ use landbridge_kvstore_schema::Addresses;
 /// the connection is removed in both directions.
 const CONFIRM_TIMEOUT_SECONDS: u32 = 120;
 const MAX_CONFIRM_TIMEOUT_SECONDS: u32 = 3600;
-/// How long `RemovePeer` waits for the local copies of the peer's records to be deleted.
-const PURGE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time from the start of a call until it stops waiting for other parts of the apiserver. It
+/// must be shorter than the timeout of every caller, which is 10 s in `clusterctl` 0.1.
+const MAX_WAIT: Duration = Duration::from_secs(8);
 const PURGE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long `DescribeCluster` waits for a newly started cluster to publish its first nodes. This is
-/// shorter than the callers' timeout of 10 s.
-const FIRST_NODES_TIMEOUT: Duration = Duration::from_secs(8);
 /// How often `AddPeer` starts over because another apiserver replica has changed a peer meanwhile.
 const MAX_ADD_ATTEMPTS: usize = 10;
 
@@ -166,7 +164,7 @@ impl AdminContext {
         tokio::select! {
             Ok(_) = has_nodes => Ok(()),
             Ok(_) = declares_no_nodes => Ok(()),
-            () = sleep(FIRST_NODES_TIMEOUT) => Err(AdminError::Starting),
+            () = sleep(MAX_WAIT) => Err(AdminError::Starting),
         }
     }
 
@@ -538,6 +536,7 @@ impl AdminContext {
     /// Disconnects a cluster in both directions, and waits briefly until the local copies of its
     /// records are deleted.
     pub(super) async fn remove_peer(&self, peer: &str) -> Result<bool, AdminError> {
+        let call_start = Instant::now();
         let name = self.parse_peer(peer)?;
         let removed = {
             let _lock = self.connect_lock.lock().await;
@@ -546,14 +545,20 @@ impl AdminContext {
             removed
         };
 
-        let deadline = Instant::now() + PURGE_TIMEOUT;
-        while removed && *self.is_publisher.borrow() && Instant::now() < deadline {
-            if !mirrored_clusters(&self.store).await?.contains(&name) {
-                break;
-            }
-            sleep(PURGE_CHECK_INTERVAL).await;
+        if removed {
+            wait_for_purge(call_start, || self.is_purging(&name)).await;
         }
         Ok(removed)
+    }
+
+    /// Returns whether this replica still has to delete the copies of a former peer's records.
+    async fn is_purging(&self, former_peer: &ClusterName) -> Result<bool, ClientError> {
+        if !*self.is_publisher.borrow() {
+            return Ok(false);
+        }
+
+        let mirrored = mirrored_clusters(&self.store).await?;
+        Ok(mirrored.contains(former_peer))
     }
 
     /// Deletes the connections to and from other clusters that `ConfirmPeer` did not make permanent
@@ -837,6 +842,25 @@ fn encryption_mode(request: &AddPeerRequest, existing_peer: Option<&Peer>) -> En
     }
 }
 
+/// Waits while `is_purging` returns true, but at most until [`MAX_WAIT`] after `call_start`.
+///
+/// The peer is already removed, and the publisher finishes the purge in any case. So neither a slow
+/// store nor a failed read may turn the call into a failure.
+async fn wait_for_purge<F, E>(call_start: Instant, mut is_purging: impl FnMut() -> F)
+where
+    F: Future<Output = Result<bool, E>>,
+{
+    let purged = async {
+        while is_purging().await.unwrap_or(true) {
+            sleep(PURGE_CHECK_INTERVAL).await;
+        }
+    };
+
+    if timeout_at(call_start + MAX_WAIT, purged).await.is_err() {
+        info!("the records of a former peer are still being deleted");
+    }
+}
+
 /// Validates the requested time within which `ConfirmPeer` must be called to keep a new cluster
 /// connection. Zero selects the default.
 fn confirm_timeout_seconds(requested_seconds: u32) -> Result<u32, AdminError> {
@@ -853,4 +877,61 @@ fn confirm_timeout_seconds(requested_seconds: u32) -> Result<u32, AdminError> {
 /// Returns the time `seconds` from now, in seconds since 1970.
 pub(super) fn deadline(now: SystemTime, seconds: u32) -> i64 {
     unix_seconds(now).saturating_add(seconds.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::{pending, ready};
+
+    use tokio::time::timeout;
+
+    use super::*;
+
+    /// The call timeout of `clusterctl` 0.1.
+    const CALLER_TIMEOUT: Duration = Duration::from_secs(10);
+
+    #[derive(Clone, Copy, Debug)]
+    enum Store {
+        KeepsTheRecords,
+        FailsReads,
+        NeverResponds,
+    }
+
+    impl Store {
+        async fn is_purging(self) -> Result<bool, ()> {
+            match self {
+                Self::KeepsTheRecords => Ok(true),
+                Self::FailsReads => Err(()),
+                Self::NeverResponds => pending().await,
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_caller_gets_a_response_even_if_the_purge_does_not_finish() {
+        for store in [
+            Store::KeepsTheRecords,
+            Store::FailsReads,
+            Store::NeverResponds,
+        ] {
+            for removal_time in [0, 5, 9].map(Duration::from_secs) {
+                let call = async {
+                    let call_start = Instant::now();
+                    sleep(removal_time).await;
+                    wait_for_purge(call_start, || store.is_purging()).await;
+                };
+
+                let response = timeout(CALLER_TIMEOUT, call).await;
+                assert!(response.is_ok(), "{store:?} after {removal_time:?}");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_call_waits_for_the_purge_despite_a_failed_read() {
+        let mut reads = [Ok(true), Err(()), Ok(true), Ok(false)].into_iter();
+
+        wait_for_purge(Instant::now(), || ready(reads.next().unwrap())).await;
+        assert_eq!(reads.next(), None);
+    }
 }
