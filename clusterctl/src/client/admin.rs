@@ -24,7 +24,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::UnixStream;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint, Uri};
-use tonic::{Code, Status};
+use tonic::{Code, Status, TimeoutExpired};
 use tower::service_fn;
 
 use self::port_forward::ApiserverPod;
@@ -34,6 +34,10 @@ use crate::client::kubernetes::client;
 /// The timeout for one admin API call. It also suffices for calls in which the apiserver has to
 /// wait for a peer cluster.
 pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout for each call of a command that changes a cluster and has no rollback. A change takes
+/// several writes to the store, and a timeout cancels it between two of them. So this has to cover
+/// a slow disk and a leader election.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A connection to the admin API of a cluster.
@@ -54,12 +58,24 @@ impl fmt::Display for Cluster {
 
 impl Cluster {
     pub(crate) async fn open(context: ClusterContext) -> anyhow::Result<Self> {
+        Self::open_with_timeout(context, CALL_TIMEOUT).await
+    }
+
+    /// Opens a connection whose calls may take [`CHANGE_TIMEOUT`]. It is not suitable for polling.
+    pub(crate) async fn open_for_change(context: ClusterContext) -> anyhow::Result<Self> {
+        Self::open_with_timeout(context, CHANGE_TIMEOUT).await
+    }
+
+    async fn open_with_timeout(
+        context: ClusterContext,
+        call_timeout: Duration,
+    ) -> anyhow::Result<Self> {
         if let Access::Invalid(reason) = &context.access {
             bail!("{reason}");
         }
 
         let connected = match Target::find(&context.access).await {
-            Ok(target) => target.channel().await,
+            Ok(target) => target.channel(call_timeout).await,
             Err(error) => Err(error),
         };
         let channel = connected.with_context(|| {
@@ -102,12 +118,25 @@ impl Cluster {
             );
         }
 
+        if is_timeout(status) {
+            return anyhow!(
+                "cluster {self} did not respond in time; check `clusterctl status {self}` before you \
+                 run the command again, because a change may be incomplete"
+            );
+        }
+
         let message = escaped_lines(&reason(status));
         if message.starts_with(&format!("cluster {self} ")) {
             return anyhow!(message);
         }
         anyhow!("cluster {self}: {message}")
     }
+}
+
+/// Returns whether the timeout of the gRPC channel has ended a call. Tonic reports that with the code
+/// `Cancelled`, which has other causes too.
+fn is_timeout(status: &Status) -> bool {
+    status.code() == Code::Cancelled && status.message() == TimeoutExpired(()).to_string()
 }
 
 /// Waits up to `timeout` for a cluster's response.
@@ -137,10 +166,10 @@ pub(crate) fn relay_metadata(relays: usize) -> MetadataMap {
 }
 
 /// Returns the gRPC endpoint settings. The URL is a placeholder that the connectors ignore.
-fn endpoint() -> Endpoint {
+fn endpoint(call_timeout: Duration) -> Endpoint {
     let endpoint = Endpoint::from_static("http://admin.landbridge.io")
         .connect_timeout(CONNECT_TIMEOUT)
-        .timeout(CALL_TIMEOUT);
+        .timeout(call_timeout);
 
     // Put the user's name in the user agent, which the apiserver records in its change log.
     let user = std::env::var("SUDO_USER")
@@ -195,7 +224,7 @@ impl Target {
         }
     }
 
-    async fn channel(self) -> anyhow::Result<Channel> {
+    async fn channel(self, call_timeout: Duration) -> anyhow::Result<Channel> {
         let advice = match self {
             Self::Socket(_) => "; check that its landbridge-apiserver is running",
             Self::Pod(_) => "",
@@ -204,7 +233,35 @@ impl Target {
             let target = self.clone();
             async move { target.connect().await.map(TokioIo::new) }
         });
-        let connected = endpoint().connect_with_connector(connector).await;
+        let connected = endpoint(call_timeout)
+            .connect_with_connector(connector)
+            .await;
         connected.map_err(|error| anyhow!("{}{advice}", anyhow::Error::from(error).root_cause()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use landbridge_api::admin::RemovePeerRequest;
+    use tokio::net::UnixListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_call_that_times_out_says_what_to_do() {
+        let folder = tempfile::tempdir().unwrap();
+        let socket = folder.path().join("admin.sock");
+        let _silent_server = UnixListener::bind(&socket).unwrap();
+        let context = ClusterContext {
+            name: "a".to_owned(),
+            access: Access::Socket(socket),
+        };
+        let mut cluster = Cluster::open_for_change(context).await.unwrap();
+
+        tokio::time::pause();
+        let response = cluster.api.remove_peer(RemovePeerRequest::default()).await;
+
+        let message = cluster.error(&response.unwrap_err()).to_string();
+        assert!(message.contains("run the command again"), "{message}");
     }
 }

@@ -176,7 +176,7 @@ impl Side {
 
 async fn open(context: anyhow::Result<ClusterContext>) -> anyhow::Result<Member> {
     let context = context?;
-    match Cluster::open(context.clone()).await {
+    match Cluster::open_for_change(context.clone()).await {
         Ok(cluster) => Ok(Member::Landbridge(cluster.into())),
         Err(error) => Cilium::find(context, &CiliumOptions::default(), error)
             .await

@@ -76,7 +76,7 @@ impl NodeCidrs {
         };
 
         runtime()?.block_on(async {
-            let mut cluster = Cluster::open(context).await?;
+            let mut cluster = Cluster::open_for_change(context).await?;
             let changed = cluster.api.change_node_cidrs(request).await;
             let ChangeNodeCidrsResponse { node_cidrs, refused_nodes } =
                 changed.map_err(|status| cluster.error(&status))?.into_inner();

@@ -77,7 +77,7 @@ impl Pair {
         };
 
         runtime()?.block_on(async {
-            let mut cluster = Cluster::open(context).await?;
+            let mut cluster = Cluster::open_for_change(context).await?;
             let response = cluster.api.set_transit(request).await;
             let response = response.map_err(|status| cluster.error(&status))?;
 
