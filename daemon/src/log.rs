@@ -64,22 +64,42 @@ impl LogArgs {
                 self.log
             )
         };
-        let filter = EnvFilter::builder()
+        let mut filter = EnvFilter::builder()
             .parse(&self.log)
             .with_context(invalid)?;
-        if self.log.contains("openraft") {
-            return Ok(filter);
+
+        for library in VERBOSE_LIBRARIES {
+            if self.log.contains(library.name) {
+                continue;
+            }
+            for directive in library.directives {
+                let directive = directive.parse().context("bug: invalid log directive")?;
+                filter = filter.add_directive(directive);
+            }
         }
-        // Quiet openraft by default. It logs every protocol step at info level, every failed call
-        // to an unavailable member as a warning, and every call that shutdown aborts as an error.
-        let directives = ["openraft=error", "openraft::raft::stream_append=off"];
-        directives
-            .into_iter()
-            .try_fold(filter, |filter, directive| {
-                Ok(filter.add_directive(directive.parse().context("bug: invalid log directive")?))
-            })
+        Ok(filter)
     }
 }
+
+/// A library that logs too much. Its `directives` apply unless `--log` contains its name.
+struct VerboseLibrary {
+    name: &'static str,
+    directives: &'static [&'static str],
+}
+
+const VERBOSE_LIBRARIES: [VerboseLibrary; 2] = [
+    // It logs every protocol step at info level, every failed call to an unavailable member as a
+    // warning, and every call that shutdown aborts as an error.
+    VerboseLibrary {
+        name: "openraft",
+        directives: &["openraft=error", "openraft::raft::stream_append=off"],
+    },
+    // It logs a line at info level for each WireGuard peer that is added, without naming the peer.
+    VerboseLibrary {
+        name: "gotatun",
+        directives: &["gotatun=warn"],
+    },
+];
 
 /// Writes log events to standard error. In a Helm installation, [`translate_flags`] first replaces
 /// the command-line flags that they mention with the names of chart values.
@@ -113,14 +133,14 @@ mod tests {
     }
 
     #[test]
-    fn openraft_logs_errors_only_unless_the_user_asks_for_more() {
+    fn verbose_libraries_are_quiet_unless_the_user_asks_for_more() {
         assert_eq!(
             filter("info").unwrap(),
-            "openraft::raft::stream_append=off,openraft=error,info"
+            "openraft::raft::stream_append=off,openraft=error,gotatun=warn,info"
         );
         assert_eq!(
-            filter("info,openraft=debug").unwrap(),
-            "openraft=debug,info"
+            filter("info,openraft=debug,gotatun=debug").unwrap(),
+            "openraft=debug,gotatun=debug,info"
         );
     }
 
