@@ -657,7 +657,9 @@ impl Encryptor {
             if is_sampled && !nodes_in_use.as_ref()?.contains(name) {
                 continue;
             }
-            if let Some(router) = node.router.filter(|_| reachability.is_reachable(name)) {
+            if let Some(router) = node.router
+                && reachability.is_reachable(name)
+            {
                 nodes.insert(router, name.clone());
             }
         }

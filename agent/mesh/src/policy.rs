@@ -981,7 +981,7 @@ fn denied_clusters<'a, 'k>(
 }
 
 impl Subject {
-    /// Whether a policy with this subject selector applies. `labels` are those of the identity.
+    /// Whether a policy with this subject selector applies. `labels` are the identity's labels.
     fn is_selected_by(&self, selector: &Selector, labels: &Labels) -> bool {
         if self.is_host() {
             selector.selects_node(&self.labels)

@@ -1,7 +1,7 @@
 //! Sends range and watch requests with the store's extensions, for which `etcd_client` has no
 //! fields: a [`PodSelection`], and deltas for large values.
 //!
-//! The messages are those of etcd's API, reduced to the fields that feeds use. etcd ignores the
+//! The messages come from etcd's API, and are reduced to the fields that feeds use. etcd ignores the
 //! additional fields. The store defines them in `kvstore/server/proto/etcd/`.
 
 use std::sync::Arc;
@@ -42,6 +42,18 @@ pub(crate) struct RangeRequest {
     pub(crate) pod_selection: Vec<u8>,
     #[prost(bool, tag = "1001")]
     pub(crate) only_selected_pods: bool,
+}
+
+impl RangeRequest {
+    /// Whether the request and its response are compressed.
+    ///
+    /// etcd may not support compression. So only the later pages of a selective listing are
+    /// compressed, whose first page has shown that the store is Landbridge's own.
+    fn is_compressed(&self) -> bool {
+        let is_later_page = self.revision != 0;
+        let is_selective_listing = !self.pod_selection.is_empty() && !self.only_selected_pods;
+        is_later_page && is_selective_listing
+    }
 }
 
 pub(crate) struct RangeResponse {
@@ -110,12 +122,8 @@ impl ExtendedApi {
     }
 
     pub(crate) async fn range(mut self, request: RangeRequest) -> Result<RangeResponse, Error> {
-        // The store compresses its response if the request is compressed. Only Landbridge's store
-        // gets such requests, because a listing keeps its selection only if the store has applied it.
-        let continues_selective_listing = request.revision != 0
-            && !request.pod_selection.is_empty()
-            && !request.only_selected_pods;
-        if continues_selective_listing {
+        // The store compresses its response if the request is compressed.
+        if request.is_compressed() {
             self.0 = self
                 .0
                 .send_compressed(CompressionEncoding::Gzip)

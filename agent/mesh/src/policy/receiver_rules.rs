@@ -250,8 +250,11 @@ impl PolicyContext<'_> {
             && rule
                 .own_peers()
                 .is_none_or(|peers| peers.iter().any(may_select));
+        if !is_needed {
+            return None;
+        }
 
-        let cluster_id = records.id().filter(|_| is_needed)?;
+        let cluster_id = records.id()?;
         Some(PolicyKey {
             peer: cluster_id.identities().start().0,
             kind: PeerKind::Identity as u8,

@@ -303,7 +303,10 @@ fn any_policy_with_records() -> impl Strategy<Value = Policy> {
         for (rule, (has_port_name, has_index)) in rules.zip(extras) {
             rule.port_names.extend(has_port_name.then(http_port_name));
 
-            for peer in rule.peers.iter_mut().flatten().filter(|_| has_index) {
+            if !has_index {
+                continue;
+            }
+            for peer in rule.peers.iter_mut().flatten() {
                 if let PolicyPeer::Pods(pods) = peer {
                     let index = selector(&[(INDEX_LABEL, "0")]);
                     pods.expressions.extend(index.expressions);

@@ -248,7 +248,8 @@ mod tests {
 
     #[test]
     fn routes_lead_to_local_pods_and_through_the_overlay_to_other_nodes() {
-        let (nodes, mtus) = ([Arc::new(remote_node())], PathMtus::default());
+        let nodes = [Arc::new(remote_node())];
+        let mtus = PathMtus::default();
         let [v4, v6, both] =
             ["10.1.1.0/24", "fd10:1:1::/64", "10.1.1.0/24,fd10:1:1::/64"].map(cidr);
         let announced = BTreeSet::from(["192.0.2.7", "2001:db8::7"].map(|ip| ip.parse().unwrap()));

@@ -11,7 +11,7 @@ use proptest::sample::select;
 
 use crate::samples::pod_ip;
 
-/// The second name sorts after the first one, but its keys sort before those of the first one.
+/// The second name sorts after the first one, but its keys sort before the first name's keys.
 const CLUSTERS: [&str; 2] = ["b", "b-2"];
 const ADDRESSES: [&str; 3] = ["10.0.0.9", "10.0.0.10", "fd00::1"];
 
