@@ -310,6 +310,19 @@ pub enum Problem {
 }
 
 impl Problem {
+    /// Returns the full BPF map, if connections fail because something is left out of one. A service
+    /// that only loses its weights or its standby backends stays reachable, and so does not count.
+    pub const fn full_map(&self) -> Option<FullMap> {
+        match self {
+            Self::NodesWithoutRoom { map, .. }
+            | Self::AddressesWithoutRoom { map, .. }
+            | Self::HostPortWithoutRoom { map, .. }
+            | Self::PolicyWithoutRoom { map, .. }
+            | Self::ServiceWithoutRoom { map, .. } => Some(*map),
+            _ => None,
+        }
+    }
+
     /// Whether the problem is that a service does not fully fit into the BPF maps.
     pub(crate) const fn is_full_service_map(&self) -> bool {
         matches!(

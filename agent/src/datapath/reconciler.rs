@@ -124,6 +124,8 @@ pub(crate) struct Reconciler {
     failovers: Arc<BTreeMap<NamespacedName, FailoverReport>>,
     /// The services without backends, for the metrics.
     without_backends: Arc<BTreeSet<NamespacedName>>,
+    /// The names of the BPF maps that cause some of the problems, for the metrics.
+    full_maps: Arc<BTreeSet<&'static str>>,
     /// Whether any input of the reconciler has changed since the last reconciliation.
     is_dirty: bool,
     /// The earliest time at which the next reconciliation may start, unless it is urgent.
@@ -227,6 +229,7 @@ impl Reconciler {
             reported: Arc::default(),
             failovers: Arc::default(),
             without_backends: Arc::default(),
+            full_maps: Arc::default(),
             is_dirty: true,
             next_pass: Instant::now(),
             trim_heap_at: None,
@@ -929,6 +932,8 @@ impl Reconciler {
             info!(%problem, "problem solved");
         }
         if problems != self.problems {
+            let full_maps = problems.iter().filter_map(MeshProblem::full_map);
+            self.full_maps = Arc::new(full_maps.map(|map| map.name).collect());
             self.reported = report_of(&problems);
             self.problems = problems;
         }
@@ -1100,6 +1105,7 @@ impl Reconciler {
                 problems: self.reported_problems(),
                 failovers: Arc::clone(&self.failovers),
                 without_backends: Arc::clone(&self.without_backends),
+                full_maps: Arc::clone(&self.full_maps),
             };
             let has_changed = *status != new_status;
             *status = new_status;

@@ -83,6 +83,8 @@ pub(crate) struct SyncStatus {
     /// The services that have no backends. Their number is capped to limit the size of the exported
     /// metrics.
     pub(crate) without_backends: Arc<BTreeSet<NamespacedName>>,
+    /// The names of the BPF maps from which nodes, addresses, policies or services are left out.
+    pub(crate) full_maps: Arc<BTreeSet<&'static str>>,
 }
 
 /// The outcomes of the connections from this node to services.

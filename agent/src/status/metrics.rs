@@ -84,6 +84,12 @@ fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fm
         services,
     )?;
 
+    let full_maps = status.full_maps.iter();
+    let full_maps = full_maps.map(|name| ([("map", (*name).to_owned())], ConstGauge::new(1_i64)));
+    let help =
+        "1 for each BPF map that has no room for some nodes, addresses, policies or services";
+    encode_samples(encoder, "landbridge_agent_map_full", help, None, full_maps)?;
+
     let age = status
         .current_at
         .map(|time| ([], ConstGauge::new(time.elapsed().as_secs_f64())));
@@ -636,6 +642,7 @@ mod tests {
             current_at: Some(Instant::now()),
             applied_revision: 42,
             without_backends: Arc::new([NamespacedName::new("shop", "db").unwrap()].into()),
+            full_maps: Arc::new(["ipcache"].into()),
             endpoints: 3,
             ..SyncStatus::default()
         };
@@ -715,6 +722,7 @@ mod tests {
             "landbridge_agent_store_revision 42",
             "landbridge_agent_endpoints 3",
             "landbridge_agent_service_without_backends{global_service=\"shop/db\"} 1",
+            "landbridge_agent_map_full{map=\"ipcache\"} 1",
             "landbridge_agent_store_age_seconds 0.",
             "landbridge_agent_peer_synced{peer=\"b\"} 1",
             "landbridge_agent_peer_synced{peer=\"c\"} 0",
