@@ -194,6 +194,16 @@ impl Mesh {
         }
     }
 
+    /// Whether `address` has no ipcache entry because that map is full.
+    pub(super) fn is_left_out(&self, address: IpAddr) -> bool {
+        self.caches.last_pass.address_quotas.is_left_out(address)
+    }
+
+    /// Whether another node has no entry in the `NODES` map because that map is full.
+    pub(super) fn is_refused(&self, node: &NodeRef) -> bool {
+        self.caches.last_pass.node_quota.has_refused() && self.numbers.get(node).is_none()
+    }
+
     /// Returns the problems that were found while computing the map contents.
     pub(super) fn problems_of_maps(&self) -> impl Iterator<Item = &Problem> {
         let LastPass {

@@ -233,7 +233,7 @@ fn selective_node() -> Node {
     node
 }
 
-fn selector(conditions: &[(&str, &str)]) -> Selector {
+pub(super) fn selector(conditions: &[(&str, &str)]) -> Selector {
     let expressions = conditions.iter().map(|(key, value)| LabelExpression {
         key: key.parse().unwrap(),
         operator: LabelOperator::In,

@@ -15,6 +15,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::fixture::*;
+use super::pod_interest::selector;
 use super::policy::{
     IDENTITIES, OUTSIDE, Peer, PodLabels, any_labels, any_policy, block_around, full_labels,
     longest_match, mesh_with, naive_allows, naive_selects, pairs,
@@ -377,6 +378,47 @@ fn a_connection_is_followed_to_the_tunnel() {
         identity: identity("a", 0),
     };
     assert_eq!(way.arrival, Some(tunnel));
+}
+
+#[test]
+fn a_full_map_is_named_instead_of_its_symptom() {
+    let to_db = PolicyRule {
+        peers: Some(vec![PolicyPeer::Pods(selector(&[("app", "db")]))]),
+        ..PolicyRule::default()
+    };
+    let policy = Policy {
+        egress: Some(vec![to_db]),
+        ..Policy::default()
+    };
+    let question = question("shop/web", pod_of_b("shop/db"), 5432);
+
+    for map in ["ipcache", "nodes"] {
+        let (mut mesh, maps) = shop(std::slice::from_ref(&policy));
+        let departure = mesh.depart(&maps, false, &question);
+        assert!(departure.ways[0].arrival.is_some(), "{departure:#?}");
+
+        let limits = &mut mesh.settings_mut().limits;
+        match map {
+            "ipcache" => limits.ipcache = 1,
+            _ => limits.nodes = 1,
+        }
+        mesh.set_reachability(&unreachable(&[("b", "b1")]));
+        let maps = mesh.desired();
+
+        let (_, text, advice) = first_obstacle(&mesh.depart(&maps, false, &question));
+        assert!(
+            text.starts_with(&format!("BPF map {map} has no room")),
+            "{text}"
+        );
+        assert!(advice.contains(&format!("--map-size {map}=")), "{advice}");
+
+        let problems = mesh.problems();
+        let mut full_maps = problems.iter().filter_map(crate::Problem::full_map);
+        assert!(
+            full_maps.any(|full_map| full_map.name == map),
+            "{problems:?}"
+        );
+    }
 }
 
 #[test]

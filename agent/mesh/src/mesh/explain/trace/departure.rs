@@ -326,6 +326,10 @@ impl Mesh {
     /// Describes the route of a packet. The step fails if there is no route, or if health probes
     /// show that the receiver's node is unreachable or that its path is degraded.
     fn route_step(&self, way: &Way, route: Result<Route, Reason>) -> Step {
+        // Check this first, because such a node cannot answer health probes either.
+        if let Some(step) = self.refused_node_step(way, route) {
+            return step;
+        }
         if let Some(step) = self.unhealthy_path_step(way, route) {
             return step;
         }
@@ -333,6 +337,29 @@ impl Mesh {
             Ok(route) => Step::passed(StepKind::Route, self.describe_route(way, route)),
             Err(reason) => self.unroutable_step(way, reason),
         }
+    }
+
+    /// Returns a failed trace step if the packet needs a tunnel to a node that did not fit into the
+    /// `NODES` map.
+    fn refused_node_step(&self, way: &Way, route: Result<Route, Reason>) -> Option<Step> {
+        let node = way.node.as_ref()?;
+        let reason = Reason::NO_TUNNEL_ENDPOINT;
+        if route != Err(reason) || !self.is_refused(node) {
+            return None;
+        }
+
+        let text =
+            format!("BPF map nodes has no room for node {node}, so there is no tunnel to it");
+        let advice = self.map_size_advice("nodes");
+        Some(Step::failed(StepKind::Route, Some(reason), text, advice))
+    }
+
+    /// Returns the advice for a full BPF map. `map` is its name in the agent's `--map-size`.
+    pub(super) fn map_size_advice(&self, map: &str) -> String {
+        format!(
+            "raise --map-size {map}=… of the agent on node {}/{}",
+            self.local.cluster, self.local.node
+        )
     }
 
     /// Returns a failed trace step if health probes show that the receiver's node is unreachable, or

@@ -306,6 +306,18 @@ impl Mesh {
             return (text, obstacle(policies, advice));
         }
 
+        let peer_address = IpAddr::from(lookup.peer_address);
+        if self.is_left_out(peer_address) {
+            let text = format!(
+                "BPF map ipcache has no room for {peer_address}, so rules that select pods do not match it, and no other rule allows it"
+            );
+            let advice = format!(
+                "if a rule should allow this pod, {}",
+                self.map_size_advice("ipcache")
+            );
+            return (text, obstacle(policies, advice));
+        }
+
         self.default_denial(pod, lookup, reason, policies)
     }
 
