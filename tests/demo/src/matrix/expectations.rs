@@ -128,11 +128,11 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         Fault::CrashedBackend | Fault::SecondCrash | Fault::RebootedNode => Expectation::Ejects {
             reason: "These clients get no connection retry, so some requests have to fail before the backend is ejected.",
         },
-        Fault::DeletedBackend if has_retries => recovers(
+        Fault::DeletedBackend | Fault::DeletedBackendLargeServices if has_retries => recovers(
             RETRY_DEADLINE,
             "A request that has already reached the backend cannot be repeated safely.",
         ),
-        Fault::DeletedBackend => recovers(
+        Fault::DeletedBackend | Fault::DeletedBackendLargeServices => recovers(
             RESTART_DEADLINE,
             "These clients get no connection retry, so they use the pod until their node has learned of its deletion.",
         ),
@@ -339,10 +339,10 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
     };
 
     match fault {
-        Fault::DeletedBackend if is_only_forwarded => {
+        Fault::DeletedBackend | Fault::DeletedBackendLargeServices if is_only_forwarded => {
             interrupted(&[B], Ending::ErrorOrSilence, NO_SOCKET_TO_RESET)
         }
-        Fault::CrashedBackend | Fault::DeletedBackend => {
+        Fault::CrashedBackend | Fault::DeletedBackend | Fault::DeletedBackendLargeServices => {
             interrupted(&[B], Ending::Error, BACKEND_IS_GONE)
         }
         Fault::ReusedAddress | Fault::ForgottenAddress | Fault::ReusedAddressDirectPeers => {
@@ -484,6 +484,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         | Fault::RemovedQdiscs
         | Fault::RemovedAddresses
         | Fault::DeletedBackend
+        | Fault::DeletedBackendLargeServices
         | Fault::Drain
         | Fault::TunneledStore
         | Fault::LabelChange

@@ -101,6 +101,8 @@ pub enum Fault {
     LabelChangeNeededPods,
     /// The same as `cut-off-without-store`, but nodes read only the pods that they need
     CutOffNeededPods,
+    /// The same as `deleted-backend`, but the services' records are so large that the store sends their changes as deltas
+    DeletedBackendLargeServices,
     /// Another program deletes all tc filters on the clients' node and on the node in cluster b. The agents use `--tc clsact`, as before Linux 6.6
     RemovedFilters,
     /// Another program deletes the bandwidth manager's `fq` qdiscs and a route on the clients' node. The agent restores them together
@@ -196,6 +198,7 @@ impl Fault {
             Self::GrowingSelection | Self::LabelChangeNeededPods | Self::CutOffNeededPods => {
                 Setup::NeededPods
             }
+            Self::DeletedBackendLargeServices => Setup::LargeServices,
             Self::RemovedFilters => Setup::TcFilters,
             Self::RemovedQdiscs => Setup::BandwidthManager,
             Self::LostBorderNode
@@ -244,7 +247,9 @@ impl Fault {
                 scene.start_server(Backend::B)?;
                 scene.backend_pod(Backend::C)?.kill()?;
             }
-            Self::DeletedBackend => scene.delete_backend(Backend::B)?,
+            Self::DeletedBackend | Self::DeletedBackendLargeServices => {
+                scene.delete_backend(Backend::B)?;
+            }
             Self::CutOffCluster => impair_uplink(scene, Impairment::CUT)?,
             Self::Partition | Self::OneWayPartition => self.change_blackholes(scene, "add")?,
             Self::LostBorderNode => borders::unplug_busiest_border(scene, DETOUR_BORDERS)?,
@@ -441,6 +446,7 @@ impl Fault {
                 return Ok(Aftermath::NeedsNewLab);
             }
             Self::DeletedBackend
+            | Self::DeletedBackendLargeServices
             | Self::RebootedNode
             | Self::ReplacedNode
             | Self::RebuiltCluster

@@ -249,6 +249,19 @@ pub(super) fn service(client: Client, name: &str, cluster: Backend) -> Vec<Value
     objects
 }
 
+/// Adds about 7 KiB of labels to each Service among `objects`. Its shared record contains the labels.
+pub(super) fn enlarge_services(objects: &mut [Value]) {
+    let labels: Value = (0..100)
+        .map(|number| (format!("padding-{number}"), "x".repeat(60)))
+        .collect();
+
+    for object in objects {
+        if object["kind"] == "Service" {
+            object["metadata"]["labels"] = labels.clone();
+        }
+    }
+}
+
 fn route(client: Client, service: &str) -> Value {
     let mut spec = json!({
         "parentRefs": [{"name": "door", "sectionName": client.name}],

@@ -38,7 +38,7 @@ pub(super) const AGENT: &str = "landbridge-agent";
 pub(super) const PROXY: &str = "landbridge-proxy";
 pub(super) const WIREGUARD: &str = "landbridge-wireguard";
 
-/// The cluster IDs of simulated peers follow those of the real clusters.
+/// The cluster IDs of simulated peers follow the real clusters' IDs.
 const FIRST_SIMULATED_ID: u8 = 4;
 const MAX_SIMULATED_PEER_NODES: u32 = 1000;
 /// Above this number of nodes in other clusters, an agent reads only the pods that it needs.
@@ -52,6 +52,8 @@ pub(super) enum Setup {
     DirectPeers,
     /// Agents read only the pods of other clusters that they need, as in a large mesh.
     NeededPods,
+    /// The shared record of each service is larger than 4 KiB.
+    LargeServices,
     /// BPF programs are attached as tc filters, even if the kernel has tcx links.
     TcFilters,
     /// Agents install `fq` qdiscs to pace the traffic of pods.
@@ -216,10 +218,14 @@ impl Scene {
     pub(super) fn replace_services(&mut self, clients: &[Client]) -> Result<()> {
         self.generation += 1;
         for backend in Backend::ALL {
-            let objects: Vec<_> = clients
+            let mut objects: Vec<_> = clients
                 .iter()
                 .flat_map(|&client| manifests::service(client, &self.object_name(client), backend))
                 .collect();
+            if self.setup == Setup::LargeServices {
+                manifests::enlarge_services(&mut objects);
+            }
+
             self.cluster(backend)
                 .apply("services.yaml", &manifests::file(&objects))?;
         }
@@ -524,7 +530,11 @@ fn start_cluster(
     let mut agent_flags = vec!["--wireguard", "user-space", "--dsr-clusters", dsr_clusters];
     let mut apiserver_flags = vec!["--external-ip-cidr", EXTERNAL_IP_CIDRS];
     match setup {
-        Setup::Default | Setup::NeededPods | Setup::Detour | Setup::Transit => {}
+        Setup::Default
+        | Setup::NeededPods
+        | Setup::LargeServices
+        | Setup::Detour
+        | Setup::Transit => {}
         Setup::DirectPeers => {
             agent_flags.push("--direct-peers");
             apiserver_flags.push("--direct-peers");
