@@ -22,13 +22,15 @@ use landbridge_soak::two_clusters::{
 };
 use serde_json::json;
 
+use self::records::Policies;
 use crate::datapath::load::{LoadResult, Mode};
 use crate::datapath::median;
 use crate::report::{Goal, Report, Row, write_section};
 
 /// Cilium has one table for TCP and one for the rest, for each IP family. Together they are as large as ours.
+/// Its policy map needs room for the identities of all simulated clusters.
 const CILIUM_VALUES: &str = "--set=ipv6.enabled=true,ipam.operator.clusterPoolIPv6PodCIDRList={fd10:2::/104},\
-    bpf.ctTcpMax=65536,bpf.ctAnyMax=65536,bpf.natMax=65536,bpf.neighMax=65536";
+    bpf.ctTcpMax=65536,bpf.ctAnyMax=65536,bpf.natMax=65536,bpf.neighMax=65536,bpf.policyMapMax=65536";
 /// The fastest failover that kvstoremesh offers. It still waits for two missing heartbeats.
 const BEST_SETTINGS: [&str; 2] = [
     "--clustermesh-cache-ttl=1s",
@@ -49,7 +51,7 @@ const ECHO: &str = "
 
 /// Compare memory, CPU time, traffic and failover with the real Cilium
 ///
-/// Needs root. It takes about 20 minutes on 2 cores.
+/// Needs root. It takes about 30 minutes on 2 cores.
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// Run only this case. Repeat it for several
@@ -68,6 +70,7 @@ enum Case {
     Traffic,
     Failover,
     Records,
+    RecordsWithPolicy,
 }
 
 impl Args {
@@ -83,7 +86,10 @@ impl Args {
                 let measured = match case {
                     Case::Traffic => traffic(clusters)?,
                     Case::Failover => failover(clusters)?,
-                    Case::Records => records::measure(clusters)?,
+                    Case::Records => records::measure(clusters, Policies::None)?,
+                    Case::RecordsWithPolicy => {
+                        records::measure(clusters, Policies::SelectAllRemotePods)?
+                    }
                 };
                 for row in &measured {
                     eprintln!("{}: {:?}, Cilium {:?}", row.metric, row.ours, row.peer);

@@ -7,26 +7,22 @@
 //! Each policy selects the pods of one identity, and allows both directions for ten identities on one port. The CNI plugin returns when
 //! the policies of the pod are in force.
 
-use std::io::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::num::NonZeroU16;
 use std::path::Path;
-use std::process::Stdio;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use landbridge_kvstore_schema::{
-    Identity, IpIdentityPair, IpOrPrefix, Label, LabelExpression, LabelOperator, LandbridgeRecord,
-    LocalPod, NamespacedName, ObjectName, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol,
-    RateLimits, Selector,
+    LabelExpression, LabelOperator, LandbridgeRecord, NamespacedName, Policy, PolicyPeer,
+    PolicyPort, PolicyRule, Protocol, Selector,
 };
 use landbridge_lab::{PodWiring, Process, try_wait_until};
-use serde_json::Value;
 
 use super::load::{Mode, client};
 use super::{Scale, median};
 use crate::mesh::agent::{Agent, Store, own_origin};
-use crate::mesh::records::{OWN_ID, Record, identity_of};
+use crate::mesh::records::{OWN_ID, Record, identity_of, identity_record};
 use crate::report::{Goal, Row};
 
 const POLICIES_PER_IDENTITY: usize = 10;
@@ -148,84 +144,11 @@ impl Node {
     }
 }
 
-/// Publishes a pod and connects it with the CNI plugin. Returns its address, and how long this took.
+/// Adds a pod to the node. Returns its address, and how long the CNI plugin took.
 fn add_pod(agent: &Agent, number: u8) -> Result<(Ipv4Addr, Duration)> {
-    let store = &agent.store;
-    let name = format!("a1p{number}");
-    let pod = NamespacedName::new("shop", &name)?;
     // The first two have the same identity, whose policies allow them to reach each other.
     let identity = identity_of(OWN_ID, usize::from(number.saturating_sub(2)));
-    let record = LocalPod {
-        node: ObjectName::new("a1")?,
-        identity: identity.0,
-        uid: String::new(),
-        host_ports: Vec::new(),
-        rate_limits: RateLimits::default(),
-        named_ports: Vec::new(),
-        labels: [].into(),
-    };
-    store.write(vec![(LocalPod::key(&pod).to_string(), record.encode())])?;
-
-    let socket = store.socket()?;
-    let config = format!(
-        r#"{{"cniVersion":"1.1.0","name":"landbridge","type":"landbridge-cni","agentSocket":"{}"}}"#,
-        socket.display()
-    );
-    let own = std::env::current_exe().context("cannot find this program's own file")?;
-    let mut command = store.host.command(own.with_file_name("landbridge-cni"))?;
-    command
-        .env("CNI_COMMAND", "ADD")
-        .env("CNI_CONTAINERID", &name)
-        .env("CNI_IFNAME", "eth0");
-    command
-        .env("CNI_NETNS", store.lab.host(&name)?.namespace_path())
-        .env("CNI_PATH", "/");
-    command.env(
-        "CNI_ARGS",
-        format!("IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name}"),
-    );
-    let start = Instant::now();
-    let mut plugin = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()
-        .context("landbridge-cni")?;
-    plugin
-        .stdin
-        .take()
-        .context("standard input is piped")?
-        .write_all(config.as_bytes())?;
-    let output = plugin.wait_with_output()?;
-    let time = start.elapsed();
-    let text = String::from_utf8_lossy(&output.stdout);
-    ensure!(
-        output.status.success(),
-        "landbridge-cni cannot connect {name}: {text}"
-    );
-    let result: Value = serde_json::from_str(&text)?;
-    let address = result["ips"][0]["address"]
-        .as_str()
-        .and_then(|address| address.split_once('/'));
-    let address: Ipv4Addr = address.context("the pod has no address")?.0.parse()?;
-
-    let pair = IpIdentityPair {
-        ip: IpOrPrefix::address(address.into()),
-        host_ip: store.host.address(),
-        identity,
-        encryption_key: 0,
-        metadata: String::new(),
-        namespace: "shop".to_owned(),
-        pod_name: name,
-        service_account: String::new(),
-        named_ports: Vec::new(),
-        pod_labels: [].into(),
-        is_in_pod_cidr: false,
-    };
-    store.write(vec![(
-        own_origin()?.keyspace.key(&pair.record_name()),
-        pair.encode(),
-    )])?;
-    Ok((address, time))
+    agent.add_pod(number, identity)
 }
 
 fn app(index: usize) -> String {
@@ -233,12 +156,8 @@ fn app(index: usize) -> String {
 }
 
 fn identity(index: usize) -> Result<Record> {
-    let origin = own_origin()?;
-    let labels = [Label::new("k8s", "app", &app(index))?]
-        .into_iter()
-        .collect();
-    let identity = Identity::new(&origin, identity_of(OWN_ID, index), labels)?;
-    Ok((origin.keyspace.key(&identity.name()), identity.encode()))
+    let number = identity_of(OWN_ID, index);
+    Ok(identity_record(&own_origin()?, number, &app(index)))
 }
 
 fn policy(index: usize, identities: usize) -> Result<Record> {

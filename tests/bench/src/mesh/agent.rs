@@ -1,15 +1,20 @@
 //! An agent on a node of a lab, with the records of a large mesh in an etcd beside it.
 
+use std::io::Write;
+use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
+use std::process::Stdio;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, Result, bail};
+use anyhow::{Context, Result, bail, ensure};
 use etcd_client::{Client, Txn, TxnOp};
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, Keyspace, LandbridgeRecord, MaxClusters, NodeReport, ObjectName, Origin,
+    ClusterId, ClusterName, IpIdentityPair, IpOrPrefix, Keyspace, LandbridgeRecord, LocalPod,
+    MaxClusters, NamespacedName, NodeReport, NumericIdentity, ObjectName, Origin, RateLimits,
 };
 use landbridge_lab::{Etcd, Host, Lab, LabName, LabSpec, PodWiring, Process};
+use serde_json::Value;
 use tokio::runtime::{Builder, Runtime};
 
 use super::records::{OWN_CLUSTER, OWN_ID, Record, node_record};
@@ -149,6 +154,100 @@ impl Agent {
         Ok(agent)
     }
 
+    /// Publishes a pod and connects it with the CNI plugin. Returns its address, and how long the plugin took.
+    pub(crate) fn add_pod(
+        &self,
+        number: u8,
+        identity: NumericIdentity,
+    ) -> Result<(Ipv4Addr, Duration)> {
+        let store = &self.store;
+        let name = format!("a1p{number}");
+        let pod = NamespacedName::new("shop", &name)?;
+        let record = LocalPod {
+            node: ObjectName::new("a1")?,
+            identity: identity.0,
+            uid: String::new(),
+            host_ports: Vec::new(),
+            rate_limits: RateLimits::default(),
+            named_ports: Vec::new(),
+            labels: [].into(),
+        };
+        store.write(vec![(LocalPod::key(&pod).to_string(), record.encode())])?;
+
+        let socket = store.socket()?;
+        let config = format!(
+            r#"{{"cniVersion":"1.1.0","name":"landbridge","type":"landbridge-cni","agentSocket":"{}"}}"#,
+            socket.display()
+        );
+        let own = std::env::current_exe().context("cannot find this program's own file")?;
+        let mut command = store.host.command(own.with_file_name("landbridge-cni"))?;
+        command
+            .env("CNI_COMMAND", "ADD")
+            .env("CNI_CONTAINERID", &name)
+            .env("CNI_IFNAME", "eth0");
+        command
+            .env("CNI_NETNS", store.lab.host(&name)?.namespace_path())
+            .env("CNI_PATH", "/");
+        command.env(
+            "CNI_ARGS",
+            format!("IgnoreUnknown=1;K8S_POD_NAMESPACE=shop;K8S_POD_NAME={name}"),
+        );
+
+        let start = Instant::now();
+        let mut plugin = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .context("landbridge-cni")?;
+        plugin
+            .stdin
+            .take()
+            .context("standard input is piped")?
+            .write_all(config.as_bytes())?;
+        let output = plugin.wait_with_output()?;
+        let time = start.elapsed();
+
+        let text = String::from_utf8_lossy(&output.stdout);
+        ensure!(
+            output.status.success(),
+            "landbridge-cni cannot connect {name}: {text}"
+        );
+        let result: Value = serde_json::from_str(&text)?;
+        let address = result["ips"][0]["address"]
+            .as_str()
+            .and_then(|address| address.split_once('/'));
+        let address: Ipv4Addr = address.context("the pod has no address")?.0.parse()?;
+
+        let pair = IpIdentityPair {
+            ip: IpOrPrefix::address(address.into()),
+            host_ip: store.host.address(),
+            identity,
+            encryption_key: 0,
+            metadata: String::new(),
+            namespace: "shop".to_owned(),
+            pod_name: name,
+            service_account: String::new(),
+            named_ports: Vec::new(),
+            pod_labels: [].into(),
+            is_in_pod_cidr: false,
+        };
+        store.write(vec![(
+            own_origin()?.keyspace.key(&pair.record_name()),
+            pair.encode(),
+        )])?;
+        Ok((address, time))
+    }
+
+    /// Returns the number of entries in a BPF map, according to the node's last report.
+    pub(crate) fn map_entries(&self, name: &str) -> Result<u32> {
+        let report = self.store.run(read_report)?;
+        let maps = report.context("the agent has no report")?.datapath.maps;
+        let map = maps.iter().find(|map| map.name == name);
+        Ok(map
+            .with_context(|| format!("the report lacks the map {name}"))?
+            .entries)
+    }
+
     pub(super) fn cpu_seconds(&self) -> Result<f64> {
         usage::cpu_seconds(self.process.id())
     }
@@ -216,22 +315,24 @@ impl Agent {
 
     /// Waits until the agent has written its maps for the first time.
     async fn wait_for_report(&self, client: &mut Client) -> Result<()> {
-        let key = NodeReport::key(&ObjectName::new(NODE)?).to_string();
         let end = Instant::now() + TIMEOUT;
         while Instant::now() < end {
-            let found = client.get(key.as_str(), None).await?;
-            let report = found
-                .kvs()
-                .first()
-                .map(|record| NodeReport::decode(&key, record.value()));
-            if report
-                .transpose()?
-                .is_some_and(|report| report.datapath.applied_revision > 0)
-            {
+            let report = read_report(client).await?;
+            if report.is_some_and(|report| report.datapath.applied_revision > 0) {
                 return Ok(());
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         bail!("the agent does not report:\n{}", self.process.log())
     }
+}
+
+async fn read_report(client: &mut Client) -> Result<Option<NodeReport>> {
+    let key = NodeReport::key(&ObjectName::new(NODE)?).to_string();
+    let response = client.get(key.as_str(), None).await?;
+
+    let Some(record) = response.kvs().first() else {
+        return Ok(None);
+    };
+    Ok(Some(NodeReport::decode(&key, record.value())?))
 }

@@ -5,10 +5,10 @@ use std::num::NonZeroU16;
 
 use anyhow::Result;
 use landbridge_kvstore_schema::{
-    AddressType, Backend, Capabilities, ClusterConfig, ClusterId, ClusterName, ClusterService,
-    Identity, IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, LandbridgeRecord, Layout,
-    LocalPort, LocalService, MaxClusters, NamespacedName, Node, NodeAddress, NumericIdentity,
-    ObjectName, Origin, Protocol, ServicePort, cluster_config_key,
+    AddressType, Backend, CLUSTER_LABEL, Capabilities, ClusterConfig, ClusterId, ClusterName,
+    ClusterService, Identity, IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, LandbridgeRecord,
+    Layout, LocalPort, LocalService, MaxClusters, NamespacedName, Node, NodeAddress,
+    NumericIdentity, ObjectName, Origin, Protocol, ServicePort, cluster_config_key,
 };
 
 /// The cluster of the agent. It has the last ID.
@@ -33,6 +33,11 @@ pub(crate) type Record = (String, Vec<u8>);
 impl Size {
     pub(super) fn all_endpoints(self) -> usize {
         usize::from(self.clusters) * self.endpoints
+    }
+
+    /// Returns the number of identities in each cluster.
+    pub(crate) const fn identities(self) -> usize {
+        self.endpoints / ENDPOINTS_PER_SERVICE
     }
 
     /// The numbers of the clusters. Each is an ID, and the second byte of a pod CIDR. Real clusters use the others.
@@ -64,7 +69,7 @@ impl Size {
             ));
         }
         records.extend((1..=self.nodes).map(|node| node_of(&origin, number, node)));
-        for service in 0..self.endpoints / ENDPOINTS_PER_SERVICE {
+        for service in 0..self.identities() {
             records.extend(self.service(&origin, number, service));
         }
         records.extend((0..self.endpoints).map(|index| self.endpoint(number, index, 0, layout)));
@@ -74,13 +79,7 @@ impl Size {
     /// The identity of a service's pods, and the service with its backends.
     fn service(self, origin: &Origin, number: u8, service: usize) -> [Record; 2] {
         let app = format!("app-{service}");
-        let label = Label::new("k8s", "app", &app).expect("the label is valid");
-        let identity = Identity::new(
-            origin,
-            identity_of(number, service),
-            [label].into_iter().collect(),
-        );
-        let identity = identity.expect("the identity belongs to the cluster");
+        let identity = identity_record(origin, identity_of(number, service), &app);
         let ports = [(
             "http".to_owned(),
             ServicePort {
@@ -104,7 +103,7 @@ impl Size {
             withheld: [].into(),
         };
         [
-            (origin.keyspace.key(&identity.name()), identity.encode()),
+            identity,
             (
                 origin.keyspace.key(&service.record_name()),
                 service.encode(origin),
@@ -180,6 +179,21 @@ impl Size {
         let node = byte(node) + 1;
         (Ipv4Addr::new(10, number, node, byte(place) + 3), node)
     }
+}
+
+/// Returns the identity of the pods of `app`, with the labels that Cilium requires of a peer's identities.
+pub(crate) fn identity_record(origin: &Origin, number: NumericIdentity, app: &str) -> Record {
+    let labels = [
+        ("app", app),
+        ("io.kubernetes.pod.namespace", "shop"),
+        (CLUSTER_LABEL, origin.keyspace.cluster.as_str()),
+    ];
+    let labels =
+        labels.map(|(key, value)| Label::new("k8s", key, value).expect("the label is valid"));
+
+    let identity = Identity::new(origin, number, labels.into_iter().collect())
+        .expect("the identity belongs to the cluster");
+    (origin.keyspace.key(&identity.name()), identity.encode())
 }
 
 /// A further service of the agent's cluster.
