@@ -159,15 +159,21 @@ async fn a_removed_peer_leaves_no_records_and_loses_its_access() {
             .into_inner()
             .removed
     );
-    for prefix in [
-        "cilium/cache/",
-        "cilium/cluster-config/lyon",
-        "cilium/synced/lyon/",
-    ] {
-        assert_eq!(paris.keys(prefix).await, Vec::<String>::new());
-    }
-    let config = paris.keys("landbridge/config/").await;
-    assert!(!config.iter().any(|key| key.contains("lyon")), "{config:?}");
+
+    // With a slow store, the call returns before the purge has finished.
+    wait_until_async("the records of the peer are deleted", async || {
+        let mut leftovers = paris.keys("landbridge/config/").await;
+        leftovers.retain(|key| key.contains("lyon"));
+        for prefix in [
+            "cilium/cache/",
+            "cilium/cluster-config/lyon",
+            "cilium/synced/lyon/",
+        ] {
+            leftovers.extend(paris.keys(prefix).await);
+        }
+        leftovers.is_empty().then_some(())
+    })
+    .await;
     assert!(!paris.key_file("lyon").exists());
     assert!(
         !paris
