@@ -45,4 +45,4 @@ pub use readiness::{Readiness, ReadinessCheck};
 pub use shutdown::shutdown_signal;
 pub use status_server::StatusServer;
 pub use successor::take_over_socket;
-pub use tasks::Tasks;
+pub use tasks::{Tasks, task_output};

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::future::{Future, pending};
+use std::panic::resume_unwind;
 use std::time::Duration;
 
 use anyhow::{anyhow, bail};
@@ -146,6 +147,18 @@ impl Tasks {
     }
 }
 
+/// Returns the output of a task that its owner never aborts, and passes the task's panic on.
+///
+/// Such a task is cancelled only when the runtime shuts down. This function then never returns, and
+/// the runtime drops the caller too.
+pub async fn task_output<T>(joined: Result<T, JoinError>) -> T {
+    match joined.map_err(JoinError::try_into_panic) {
+        Ok(output) => output,
+        Err(Ok(panic)) => resume_unwind(panic),
+        Err(Err(_cancelled)) => pending().await,
+    }
+}
+
 async fn until_stopped(
     stop: CancellationToken,
     task: impl Future<Output = anyhow::Result<()>>,
@@ -204,6 +217,24 @@ mod tests {
         );
         tasks.spawn_on_own_thread("stopped", pending());
         tasks.shutdown().await.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn waiting_for_a_cancelled_task_does_not_panic() {
+        let task = tokio::spawn(pending::<()>());
+        task.abort();
+
+        let output = timeout(SHUTDOWN_TIMEOUT, task_output(task.await)).await;
+
+        assert!(output.is_err());
+    }
+
+    #[tokio::test]
+    #[should_panic = "a test"]
+    async fn the_panic_of_a_task_is_passed_on() {
+        let task = tokio::spawn(async { panic!("a test") });
+
+        task_output::<()>(task.await).await;
     }
 
     #[tokio::test(start_paused = true)]

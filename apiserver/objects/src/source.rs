@@ -35,9 +35,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use landbridge_daemon::task_output;
 use notify::{RecommendedWatcher, RecursiveMode, Watcher as _};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
@@ -152,9 +153,7 @@ impl Source {
 
     /// Waits for the task that watches the objects, which only exits after it has been cancelled.
     pub async fn ended(self) {
-        if let Err(error) = self.task.await {
-            std::panic::resume_unwind(error.into_panic());
-        }
+        task_output(self.task.await).await;
     }
 }
 
@@ -283,8 +282,5 @@ fn watch_directory(dir: &Path, change: mpsc::Sender<()>) -> Option<RecommendedWa
 }
 
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match tokio::task::spawn_blocking(work).await {
-        Ok(value) => value,
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
-    }
+    task_output(spawn_blocking(work).await).await
 }

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use futures_util::future::try_join_all;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
+use landbridge_daemon::task_output;
 use landbridge_kvstore_client::{
     ClientError, Creation, Feed, FeedEvent, KeyValue, KvClient, LeaseKeeper, Write,
 };
@@ -768,10 +769,8 @@ impl<'a> Session<'a> {
             }
 
             while let Some(task_result) = creations.join_next().await {
-                match task_result {
-                    Ok(creation) => self.record_identity_creation(creation)?,
-                    Err(error) => std::panic::resume_unwind(error.into_panic()),
-                }
+                let creation = task_output(task_result).await;
+                self.record_identity_creation(creation)?;
             }
         }
     }
