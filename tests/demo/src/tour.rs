@@ -108,9 +108,12 @@ fn show_all(mesh: &mut Mesh) -> anyhow::Result<()> {
     if let Ok(map) = &map {
         report(format_args!("watch them in a browser: {}", map.link()))?;
     }
-    for args in [&["connect", "a", "b"][..], &["status"]] {
+
+    // On a busy machine, debug builds need longer than the default timeout of `status`.
+    for args in [&["connect", "a", "b"], &["status", "--timeout", "15s"]] {
         run_clusterctl(mesh.clusterctl(args)?, args)?;
     }
+
     pods_reach_pods(mesh)?;
     service_has_backends_in_both_clusters(mesh)?;
     heading(
