@@ -2,11 +2,10 @@
 #
 #   docker build --file deploy/Dockerfile --tag registry.example/landbridge:0.1.0 .
 
-FROM debian:bookworm AS build
-# `rustc-web` is Debian's current Rust. Setup installs all other tools.
-RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates cargo-web gcc git libc6-dev rustc-web
+FROM rust:1.100-bookworm AS build
 WORKDIR /landbridge
 COPY . .
+# Setup installs all other tools.
 RUN cargo xtask setup --without-tests && cargo xtask images --root /image
 
 FROM scratch

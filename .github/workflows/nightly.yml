@@ -52,6 +52,6 @@ jobs:
       - uses: actions/checkout@v4
         with:
           persist-credentials: false
-      - uses: dtolnay/rust-toolchain@1.95.0
+      - uses: dtolnay/rust-toolchain@1.100.1
       - run: brew install protobuf
       - run: cargo run --locked --package clusterctl -- version --client

@@ -16,6 +16,7 @@ use std::process::{Command, ExitCode};
 
 const OBJECT: &str = "landbridge-bpf-programs";
 const TARGET: &str = "bpfel-unknown-none";
+const PROGRAMS_MANIFEST: &str = include_str!("../programs/Cargo.toml");
 const SOURCES: [&str; 8] = [
     "../Cargo.toml",
     "../Cargo.lock",
@@ -114,9 +115,9 @@ impl Toolchain {
     /// Compiles `bpf/programs` with an optional Cargo feature, and returns the object file's path.
     fn compile(&self, out: &Path, feature: Option<&str>) -> Result<PathBuf, String> {
         // Share one BPF target directory between all builds, because compiling `core` takes a
-        // minute. It cannot be inside Cargo's output directory (`target/debug/build/<crate>/out`),
+        // minute. It cannot be inside Cargo's output directory (`target/debug/build/<crate>/<hash>/out`),
         // which differs for Clippy and for each feature set.
-        let target = out.ancestors().nth(3).unwrap_or(out).join("bpf");
+        let target = out.ancestors().nth(4).unwrap_or(out).join("bpf");
         let architecture = required("CARGO_CFG_TARGET_ARCH")?;
         let flags = [
             format!("--cfg=bpf_target_arch=\"{}\"", architecture.display()),
@@ -229,7 +230,7 @@ fn rustc_with_sources() -> Option<PathBuf> {
 }
 
 /// Resolves `rustc`, which may be a wrapper, to the actual compiler. Returns `None` if that compiler
-/// lacks the standard library sources, or is older than the workspace requires.
+/// lacks the standard library sources, or is older than the BPF programs require.
 fn suitable_compiler(rustc: &Path) -> Option<PathBuf> {
     let ask = |arguments: &[&str]| {
         let output = with_clean_environment(rustc)
@@ -245,12 +246,15 @@ fn suitable_compiler(rustc: &Path) -> Option<PathBuf> {
     let has_sources = sysroot
         .join("lib/rustlib/src/rust/library/core/Cargo.toml")
         .is_file();
-    let is_recent =
-        minor_version(&ask(&["--version"])?) >= minor_version(env!("CARGO_PKG_RUST_VERSION"));
+    let required_version = PROGRAMS_MANIFEST
+        .lines()
+        .find_map(|line| line.strip_prefix("rust-version = "))?
+        .trim_matches('"');
+    let is_recent = minor_version(&ask(&["--version"])?) >= minor_version(required_version);
     (has_sources && is_recent && compiler.is_file()).then_some(compiler)
 }
 
-/// Returns the 95 in a text such as `rustc 1.95.0` or `1.95`.
+/// Returns the 96 in a text such as `rustc 1.96.0` or `1.96`.
 fn minor_version(text: &str) -> Option<u32> {
     text.split('.').nth(1)?.parse().ok()
 }

@@ -72,6 +72,12 @@ fn an_unsuitable_machine_is_reported_before_xtask_is_built() {
 
     let read_only_sysctls =
         r#"unshare --mount sh -c 'mount --bind -o ro /proc/sys /proc/sys && exec "$0" "$@"'"#;
+    // The user nobody may only have access to the distribution's compiler, which is too old.
+    let compiler = launcher.compiler_of_version(env!("CARGO_PKG_RUST_VERSION"));
+    let run = |wrapper: &str, arguments: &str| {
+        launcher.run(&format!("export {compiler}; {wrapper}"), arguments)
+    };
+
     for (wrapper, expected) in [
         (
             AS_NOBODY,
@@ -84,7 +90,7 @@ fn an_unsuitable_machine_is_reported_before_xtask_is_built() {
         ("unshare --user --map-root-user", "in a user namespace"),
         (read_only_sysctls, "write access to /proc/sys"),
     ] {
-        let output = launcher.run(wrapper, "demo up");
+        let output = run(wrapper, "demo up");
         assert!(output.contains(expected), "{wrapper}: {output}");
         assert!(!output.contains(STARTS_XTASK), "{wrapper}: {output}");
     }
@@ -96,7 +102,7 @@ fn an_unsuitable_machine_is_reported_before_xtask_is_built() {
         (AS_NOBODY, "demo --help"),
         (AS_NOBODY, "check"),
     ] {
-        let output = launcher.run(wrapper, arguments);
+        let output = run(wrapper, arguments);
         assert_eq!(output, format!("{STARTS_XTASK}{arguments}\n"));
     }
 }

@@ -8,10 +8,7 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use crate::{cache::Cache, cargo, process, workspace};
-
-/// Debian's current Rust compiler, from the package `rustc-web`.
-const DEBIAN_RUSTC: &str = "/usr/bin/rustc";
+use crate::{cargo, process, workspace};
 
 /// A processor architecture, with its name in images and packages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -69,65 +66,37 @@ impl Architecture {
             .join(self.rust_target())
             .join(profile)
     }
-
-    /// Returns the name of the cache folder with Debian's standard library for this architecture.
-    /// The library fits only one build of the compiler, so the name includes the package version.
-    pub(crate) fn library_folder(self, debian_version: &str) -> String {
-        format!("rust-{debian_version}-{}", self.name())
-    }
 }
 
 /// A Rust compiler that has the standard library for an architecture.
 pub(crate) struct Compiler {
     architecture: Architecture,
-    /// The folder with Debian's standard library, or `None` if the default compiler has its own.
-    debian_sysroot: Option<PathBuf>,
 }
 
 impl Compiler {
     /// Finds a compiler for `architecture`. Returns `None` until setup has installed the standard
     /// library.
-    pub(crate) fn find(architecture: Architecture, cache: &Cache) -> Option<Self> {
+    pub(crate) fn find(architecture: Architecture) -> Option<Self> {
         let library_dir = process::query(Command::new("rustc").args([
             "--print",
             "target-libdir",
             "--target",
             &architecture.rust_target(),
         ]));
-        if library_dir.is_some_and(|folder| Path::new(folder.trim()).is_dir()) {
-            return Some(Self {
-                architecture,
-                debian_sysroot: None,
-            });
-        }
-
-        let folder = architecture.library_folder(&debian_rust_version()?);
-        let sysroot = cache.peers().join(folder).join("usr");
-        sysroot.is_dir().then_some(Self {
-            architecture,
-            debian_sysroot: Some(sysroot),
-        })
+        let has_library = library_dir.is_some_and(|folder| Path::new(folder.trim()).is_dir());
+        has_library.then_some(Self { architecture })
     }
 
-    /// Returns the Rust version, such as `1.95.0`.
-    pub(crate) fn version(&self) -> anyhow::Result<String> {
-        let rustc = if self.debian_sysroot.is_some() {
-            DEBIAN_RUSTC
-        } else {
-            "rustc"
-        };
-        let output = process::run_quietly(Command::new(rustc).arg("--version"))?;
+    /// Returns the Rust version, such as `1.100.0`.
+    pub(crate) fn version() -> anyhow::Result<String> {
+        let output = process::run_quietly(Command::new("rustc").arg("--version"))?;
         let version = output.split_whitespace().nth(1);
         Ok(version.context("rustc prints its version")?.to_owned())
     }
 
     /// Returns the flag that hides where the sources of the standard library are. If they are
     /// installed, rustup's compiler uses their path in panic messages instead of `/rustc/<commit>`.
-    pub(crate) fn library_source_remapping(&self) -> Option<String> {
-        if self.debian_sysroot.is_some() {
-            return None;
-        }
-
+    pub(crate) fn library_source_remapping() -> Option<String> {
         let sysroot = process::query(Command::new("rustc").args(["--print", "sysroot"]))?;
         let version = process::query(Command::new("rustc").arg("-vV"))?;
         let commit = version
@@ -156,26 +125,9 @@ impl Compiler {
         if !self.architecture.is_host() {
             flags.push(format!("-Clinker={}", self.architecture.tool("gcc")));
         }
-        if let Some(sysroot) = &self.debian_sysroot {
-            cargo.env("RUSTC", DEBIAN_RUSTC);
-            flags.push(format!("--sysroot={}", sysroot.display()));
-        }
 
         // This variable allows spaces in paths, and overrides the flags in the user's configuration.
         cargo.env("CARGO_ENCODED_RUSTFLAGS", flags.join("\x1f"));
         cargo
     }
-}
-
-/// Returns the version of the installed package `rustc-web`.
-pub(crate) fn debian_rust_version() -> Option<String> {
-    let mut query = Command::new("dpkg-query");
-    query.args([
-        "--show",
-        "--showformat",
-        "${db:Status-Status} ${Version}",
-        "rustc-web",
-    ]);
-    let status = process::query(&mut query)?;
-    status.strip_prefix("installed ").map(str::to_owned)
 }

@@ -16,10 +16,9 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::{
-    architecture::Architecture,
+    architecture::{Architecture, Compiler},
     cargo, process,
     programs::{self, Binaries},
-    setup,
     workspace::{self, VERSION},
 };
 
@@ -243,7 +242,7 @@ fn standard_libraries(architecture: Architecture) -> anyhow::Result<[Dependency;
     let rust = Dependency {
         ecosystem: "generic",
         name: "rust-std".to_owned(),
-        version: setup::install_compiler(architecture)?.version()?,
+        version: Compiler::version()?,
         license: "MIT OR Apache-2.0".to_owned(),
         license_texts: BTreeSet::new(),
     };

@@ -56,8 +56,7 @@ pub(crate) fn run(Args { rest }: Args) -> anyhow::Result<ExitCode> {
         [first, arguments @ ..] if first == "kernel" => {
             let series = arguments
                 .first()
-                .map(|series| series.to_string_lossy())
-                .unwrap_or_default();
+                .map_or_default(|series| series.to_string_lossy());
             let linux = Linux::parse(&series)
                 .map_err(|known| anyhow!("there is no kernel {series:?}: {known}"))?;
             (Some(Extra::Guest(linux)), GUEST, arguments.to_vec())

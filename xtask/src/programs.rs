@@ -9,7 +9,11 @@ use std::{
 use anyhow::Context;
 
 use crate::{
-    architecture::Architecture, archive::Compression, process, registry::Registry, setup, workspace,
+    architecture::{Architecture, Compiler},
+    archive::Compression,
+    process,
+    registry::Registry,
+    setup, workspace,
 };
 
 /// The packages whose binaries are released.
@@ -96,7 +100,7 @@ impl Binaries {
         let compiler = setup::install_compiler(architecture)?;
         let mut flags = vec!["-Ctarget-feature=+crt-static".to_owned()];
         flags.extend(path_remappings());
-        flags.extend(compiler.library_source_remapping());
+        flags.extend(Compiler::library_source_remapping());
 
         let mut cargo = compiler.cargo_build(&flags);
         cargo.args(["--release", "--bins"]);

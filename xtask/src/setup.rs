@@ -24,7 +24,6 @@ mod linux;
 mod packages;
 mod plan;
 mod postgres;
-mod standard_library;
 mod test_registry;
 mod tools;
 
@@ -135,7 +134,7 @@ pub(crate) fn install_compiler(architecture: Architecture) -> anyhow::Result<Com
     let cross_compiler = (!architecture.is_host()).then_some(Extra::CrossCompiler(architecture));
     install(cross_compiler.as_slice())?;
 
-    Compiler::find(architecture, &Cache::open()?).with_context(|| {
+    Compiler::find(architecture).with_context(|| {
         format!(
             "rustc has no standard library for {0}: run `rustup target add {0}`",
             architecture.rust_target()
@@ -263,7 +262,9 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
         Step::InstallNextest => tools::install_nextest(locked)?,
         Step::InstallStandardLibrary(architecture) => {
             let name = architecture.name();
-            standard_library::install(*architecture, locked)
+            let mut rustup = Command::new("rustup");
+            rustup.args(["target", "add", &architecture.rust_target()]);
+            process::run_quietly(&mut rustup)
                 .with_context(|| format!("cannot install the Rust standard library for {name}"))?;
             println!(
                 "setup: installed the Rust standard library for {name} ({:.0?})",

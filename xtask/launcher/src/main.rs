@@ -53,7 +53,7 @@ fn rust_problem() -> Option<String> {
     let next_step = if env::var_os("RUSTUP_TOOLCHAIN").is_some() {
         "run `rustup update stable && rustup override set stable` in this folder"
     } else {
-        "install it with rustup (https://rustup.rs), or on Debian with `apt-get install rustc-web cargo-web`"
+        "install it with rustup (https://rustup.rs)"
     };
     Some(format!(
         "Landbridge needs Rust {required} or newer, but this is Rust {installed}: {next_step}"

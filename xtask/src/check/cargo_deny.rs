@@ -12,7 +12,7 @@ use super::{
 };
 use crate::{cache::Cache, cargo, cargo_tool::CargoTool, process, workspace};
 
-const VERSION: &str = "0.20.2";
+const VERSION: &str = "0.22.3";
 
 /// Checks the dependencies of the workspace and of the BPF programs against `deny.toml` and the
 /// security advisories, and records the results in `report`.

@@ -150,7 +150,7 @@ fn names_in_root(code: TokenStream, depth: usize) -> Vec<Ident> {
             _ if starts_at_root => {
                 // Skip the `crate::` or `super::` prefix, and collect the names directly after it.
                 let prefix_len = SEGMENT_TOKENS * super_count.max(1);
-                names.extend(rest.get(prefix_len).map(first_names).unwrap_or_default());
+                names.extend(rest.get(prefix_len).map_or_default(first_names));
                 prefix_len + 1
             }
             _ => {

@@ -98,8 +98,7 @@ impl Release {
         let options = mirror
             .signed_by
             .as_ref()
-            .map(|keyring| format!("[signed-by={keyring}] "))
-            .unwrap_or_default();
+            .map_or_default(|keyring| format!("[signed-by={keyring}] "));
         let source = format!("deb {options}{} {suite} main\n", mirror.uri);
 
         let list = folder.join("sources.list");
@@ -113,12 +112,6 @@ impl Release {
             "APT::Update::Error-Mode=any".to_owned(),
         ];
         Self::download_lists(source_options, architecture, folder)
-    }
-
-    /// Downloads the package lists of this system's own sources into `folder`, for another
-    /// architecture. They include security updates, as the installed packages do.
-    pub(crate) fn of_system(architecture: Architecture, folder: &Path) -> anyhow::Result<Self> {
-        Self::download_lists(Vec::new(), architecture, folder)
     }
 
     fn download_lists(

@@ -18,8 +18,7 @@ impl Distro {
             let line = os_release
                 .lines()
                 .find_map(|line| line.trim().strip_prefix(key)?.strip_prefix('='));
-            line.map(|value| value.trim_matches(['"', '\'']).to_owned())
-                .unwrap_or_default()
+            line.map_or_default(|value| value.trim_matches(['"', '\'']).to_owned())
         };
 
         let id = field("ID");

@@ -101,7 +101,7 @@ impl Extra {
             Self::Tests => tools::nextest(cache).is_some(),
             Self::Fuzzer => tools::cargo_fuzz(cache).is_some(),
             Self::Guest(linux) => linux.is_unpacked(cache),
-            Self::CrossCompiler(architecture) => Compiler::find(architecture, cache).is_some(),
+            Self::CrossCompiler(architecture) => Compiler::find(architecture).is_some(),
             Self::Skopeo | Self::Zstd | Self::Browser => true,
             Self::TestRegistry => test_registry::is_unpacked(cache),
             Self::Postgres => postgres::is_unpacked(cache),

@@ -99,10 +99,7 @@ fn installed_packages(extras: &[Extra]) -> BTreeSet<String> {
     query
         .args(["--show", "--showformat", "${Package} ${db:Status-Status}\n"])
         .args(packages::all(extras));
-    let output = query
-        .output()
-        .map(|output| output.stdout)
-        .unwrap_or_default();
+    let output = query.output().map_or_default(|output| output.stdout);
 
     let mut installed = parse_installed(&String::from_utf8_lossy(&output));
     if ["node", "npm"]
@@ -200,10 +197,19 @@ fn kernel_rustc() -> Option<KernelRustc> {
     })
 }
 
-/// Whether the output of `rustc -vV` shows at least the Rust version that the workspace requires.
+/// Whether the output of `rustc -vV` shows at least the Rust version that the BPF programs require.
 fn is_recent(version: &str) -> bool {
     let minor_version = |text: &str| text.split('.').nth(1)?.parse::<u32>().ok();
-    minor_version(version) >= minor_version(env!("CARGO_PKG_RUST_VERSION"))
+    minor_version(version) >= minor_version(bpf_rust_version())
+}
+
+/// Returns the Rust version that the BPF programs require, such as `1.96`.
+fn bpf_rust_version() -> &'static str {
+    include_str!("../../../bpf/programs/Cargo.toml")
+        .lines()
+        .find_map(|line| line.strip_prefix("rust-version = "))
+        .expect("the manifest of the BPF programs names a Rust version")
+        .trim_matches('"')
 }
 
 /// Whether `rustc` is rustup's proxy binary. The proxy starts slowly, so setup inspects rustup's
@@ -313,11 +319,7 @@ mod tests {
     fn an_old_compiler_is_not_used_for_the_bpf_programs() {
         assert!(!is_recent("rustc 1.63.0\nbinary: rustc\n"));
         assert!(is_recent("rustc 1.200.0-nightly (0 2040-01-01)\n"));
-        assert!(is_recent(concat!(
-            "rustc ",
-            env!("CARGO_PKG_RUST_VERSION"),
-            ".0"
-        )));
+        assert!(is_recent(&format!("rustc {}.0", bpf_rust_version())));
     }
 
     #[test]

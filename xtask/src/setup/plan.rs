@@ -109,7 +109,8 @@ impl Step {
             Self::BuildKubernetes { .. } => (Place::Cache, 6000),
             Self::BuildKubernetesTests { .. } => (Place::Cache, 1000),
             Self::BuildPrograms { .. } => (Place::Cache, 3000),
-            Self::InstallStandardLibrary(_) | Self::InstallLayer7 => (Place::Cache, 400),
+            Self::InstallStandardLibrary(_) => (Place::Rustup, 400),
+            Self::InstallLayer7 => (Place::Cache, 400),
             Self::UnpackTestRegistry | Self::UnpackPostgres | Self::UnpackEtcd => {
                 (Place::Cache, 100)
             }
@@ -329,11 +330,19 @@ struct BpfToolchain {
 fn plan_bpf_toolchain(facts: &Facts) -> BpfToolchain {
     let mut build = BpfToolchain::default();
 
+    // A rustc whose LLVM is newer than all that apt offers is of no use without a bpf-linker. The
+    // distribution's compiler replaces it, because the build prefers that one to those of rustup.
+    let offers_rust = packages::RUST.iter().all(|name| facts.offers(name));
+    let installed_rustc = facts.rustc.as_ref().filter(|rustc| {
+        let can_link = facts.has_bpf_linker || choose_llvm(facts, rustc.llvm_major).is_some();
+        can_link || !offers_rust
+    });
+
     // Prefer an installed rustc, then the distribution's packages, then rustup's nightly toolchain,
     // whose LLVM version is not known in advance.
-    let llvm_of_rustc = match &facts.rustc {
+    let llvm_of_rustc = match installed_rustc {
         Some(rustc) => rustc.llvm_major,
-        None if packages::RUST.iter().all(|name| facts.offers(name)) => {
+        None if offers_rust => {
             build.packages.extend(packages::RUST.map(str::to_owned));
             Some(packages::RUST_LLVM_MAJOR)
         }

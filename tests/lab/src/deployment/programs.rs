@@ -32,7 +32,7 @@ impl Programs {
         Ok(programs)
     }
 
-    /// Finds the programs of the same build as the running one. Cargo puts tests into the subfolder `deps`.
+    /// Finds the programs of the same build as the running one, which may be a test.
     ///
     /// # Errors
     /// [`DeploymentError::NoProgram`] if one of them is missing.
@@ -40,8 +40,10 @@ impl Programs {
         let this = env::current_exe()
             .map_err(DeploymentError::file("find", Path::new("/proc/self/exe")))?;
         let folder = this.parent().unwrap_or(Path::new("/"));
-        let folder = if folder.ends_with("deps") {
-            folder.parent().unwrap_or(folder)
+
+        // Cargo puts a test into `build/<crate>/<hash>/out`, below the folder of the programs.
+        let folder = if folder.ends_with("out") {
+            folder.ancestors().nth(4).unwrap_or(folder)
         } else {
             folder
         };

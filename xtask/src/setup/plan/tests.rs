@@ -233,6 +233,26 @@ fn ubuntu_with_rustup_gets_a_nightly_and_the_newest_llvm_that_fits() {
 }
 
 #[test]
+fn debians_compiler_replaces_one_whose_llvm_is_too_new() {
+    let facts = Facts {
+        rustc: Some(KernelRustc {
+            llvm_major: Some(23),
+        }),
+        offered: everything_but(&["llvm-23-dev"]),
+        ..fresh_debian()
+    };
+
+    let plan = plan(&facts, NO_EXTRAS);
+
+    assert_eq!(plan.by_hand, Vec::<String>::new());
+    let [Step::InstallPackages(installed), linker, ..] = plan.steps.as_slice() else {
+        panic!("{:?}", plan.steps)
+    };
+    assert!(installed.contains(&"rustc-web".to_owned()));
+    assert_eq!(linker, &Step::InstallBpfLinker { llvm_major: 22 });
+}
+
+#[test]
 fn the_linkers_llvm_is_never_older_than_rustcs() {
     let with_rustc = |llvm_major| Facts {
         rustc: Some(KernelRustc { llvm_major }),
