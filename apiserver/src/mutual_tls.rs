@@ -135,8 +135,7 @@ fn trusting(ca: &str) -> io::Result<ConfigBuilder<ClientConfig, WantsClientCert>
             .add(ca.map_err(io::Error::other)?)
             .map_err(io::Error::other)?;
     }
-    let builder =
-        ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    let builder = ClientConfig::builder_with_provider(Arc::new(landbridge_tls::provider()));
     let builder = builder
         .with_safe_default_protocol_versions()
         .map_err(io::Error::other)?;

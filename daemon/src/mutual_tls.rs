@@ -303,7 +303,7 @@ async fn config(files: &ServerFiles) -> io::Result<ServerConfig> {
     let key = PrivateKeyDer::from_pem_slice(&tokio::fs::read(&files.key).await?)
         .map_err(io::Error::other)?;
 
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(landbridge_tls::provider());
     let client_verifier = match &files.ca {
         None => WebPkiClientVerifier::no_client_auth(),
         Some(ca) => {

@@ -390,7 +390,7 @@ fn tls_is_allowed_by_its_name(scene: &mut L7Scene) {
             .is_ok()
     });
     for (name, is_allowed) in [("api.example.com", true), ("ads.example.com", false)] {
-        let config = rustls::ClientConfig::builder()
+        let config = landbridge_tls::client_builder()
             .with_root_certificates(rustls::RootCertStore::empty())
             .with_no_client_auth();
         let (mut hello, mut reply) = (Vec::new(), Vec::new());

@@ -12,9 +12,8 @@ use landbridge_bpf_maps::Proxy;
 use nix::libc;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::{
-    IpBindAddressNoPort, Ipv4PacketInfo, Ipv6RecvPacketInfo, RcvBufForce,
+    IpBindAddressNoPort, Ipv4PacketInfo, Ipv6RecvPacketInfo, RcvBufForce, RcvMark,
 };
-use nix::{getsockopt_impl, setsockopt_impl, sockopt_impl};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 
 /// The port of the proxy's TCP listener ([`listen_for_connections`]). A BPF program steers
@@ -30,15 +29,6 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_mins(1);
 /// The number of unanswered keep-alive probes after which a connection is closed. It amounts to
 /// two hours, which is how long an unproxied connection survives with the Linux defaults.
 const KEEPALIVE_PROBES: u32 = 120;
-
-sockopt_impl!(
-    /// The socket option that delivers the packet mark with each datagram. It requires Linux 5.19.
-    ReceiveMark,
-    Both,
-    libc::SOL_SOCKET,
-    libc::SO_RCVMARK,
-    bool
-);
 
 /// Opens the listener for all TCP connections that are redirected to the proxy. It is dual-stack if
 /// the kernel supports IPv6.
@@ -88,7 +78,7 @@ pub fn listen_for_datagrams(port: u16) -> io::Result<Vec<OwnedFd>> {
         udp.set_reuse_address(true)?;
         udp.bind(&address.into())?;
 
-        setsockopt(&udp, ReceiveMark, &true)?;
+        setsockopt(&udp, RcvMark, &true)?;
         if wildcard_ip.is_ipv4() {
             setsockopt(&udp, Ipv4PacketInfo, &true)?;
         } else {

@@ -25,7 +25,7 @@ use landbridge_proxy_contract::control::Svids;
 use landbridge_proxy_contract::events::Details;
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::CryptoProvider;
-use rustls::crypto::ring::{cipher_suite, default_provider};
+use rustls::crypto::ring::cipher_suite;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -91,7 +91,7 @@ impl Authenticator {
                 cipher_suite::TLS13_AES_128_GCM_SHA256,
                 cipher_suite::TLS13_CHACHA20_POLY1305_SHA256,
             ],
-            ..default_provider()
+            ..landbridge_tls::provider()
         };
 
         Self {
@@ -346,7 +346,9 @@ impl Peer {
         let Ok(certificate) = (&self.certificate).try_into() else {
             return false;
         };
-        let algorithms = default_provider().signature_verification_algorithms.all;
+        let algorithms = landbridge_tls::provider()
+            .signature_verification_algorithms
+            .all;
 
         verify_server_cert_signed_by_trust_anchor(
             &certificate,

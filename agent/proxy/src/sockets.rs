@@ -270,12 +270,7 @@ impl Received {
             ControlMessageOwned::Ipv6PacketInfo(info) => {
                 self.server = Some(info.ipi6_addr.s6_addr.into());
             }
-            ControlMessageOwned::Unknown(other) if other.cmsg_header.cmsg_type == libc::SO_MARK => {
-                self.mark = other
-                    .data_bytes
-                    .first_chunk()
-                    .map_or(0, |mark| u32::from_ne_bytes(*mark));
-            }
+            ControlMessageOwned::SoMark(mark) => self.mark = *mark,
             _ => {}
         }
     }

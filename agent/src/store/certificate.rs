@@ -213,7 +213,7 @@ impl CertificateSource {
                 )
             }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let key = KeyPair::generate()?;
+                let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
                 write_private(path, &key.serialize_pem())?;
                 Ok(key)
             }

@@ -246,7 +246,7 @@ pub(super) fn create(
     cluster: &ClusterName,
     now: SystemTime,
 ) -> Result<(String, String), rcgen::Error> {
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let certificate = issue::ca(cluster, now)?.self_signed(&key)?;
     Ok((certificate.pem(), key.serialize_pem()))
 }

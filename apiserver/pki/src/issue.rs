@@ -161,7 +161,7 @@ pub(super) fn params(
 /// 5280, section 4.1.2.2).
 fn serial_number() -> Result<SerialNumber, Error> {
     let mut bytes = [0; 16];
-    let random = rustls::crypto::ring::default_provider().secure_random;
+    let random = landbridge_tls::provider().secure_random;
     random
         .fill(&mut bytes)
         .map_err(|_| Error::RingUnspecified)?;

@@ -311,7 +311,7 @@ impl Pki {
     /// # Errors
     /// [`PkiError`] if the certificate cannot be issued.
     pub fn issue_client(&self, user: &User, now: SystemTime) -> Result<Credentials, PkiError> {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let params = issue::user(&self.cluster, user, ADMIN_VALIDITY, now)?;
         let authority = self.current();
         let certificate = self
@@ -452,7 +452,12 @@ impl Pki {
         };
 
         if !paths.key.exists() {
-            write_private(&paths.key, KeyPair::generate()?.serialize_pem().as_bytes())?;
+            write_private(
+                &paths.key,
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?
+                    .serialize_pem()
+                    .as_bytes(),
+            )?;
         }
         let key = KeyPair::from_pem(&read_text(&paths.key)?).map_err(|_| PkiError::InvalidKey {
             path: paths.key.clone(),

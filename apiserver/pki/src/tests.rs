@@ -46,7 +46,7 @@ fn unix(time: SystemTime) -> UnixTime {
 
 /// Whether a store with the CA `ca` accepts a client certificate.
 fn is_accepted(certificate: &str, ca: &str, time: SystemTime) -> bool {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(landbridge_tls::provider());
     let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(roots(ca), provider)
         .build()
         .unwrap();
@@ -58,7 +58,7 @@ fn is_accepted(certificate: &str, ca: &str, time: SystemTime) -> bool {
 /// Whether a client with the CA `ca` trusts the certificate of a store.
 fn is_trusted(certificate: &str, ca: &str, host: &str, time: SystemTime) -> bool {
     use rustls::client::danger::ServerCertVerifier;
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
+    let provider = Arc::new(landbridge_tls::provider());
     let verifier = rustls::client::WebPkiServerVerifier::builder_with_provider(roots(ca), provider)
         .build()
         .unwrap();
@@ -158,7 +158,10 @@ fn files_that_do_not_match_are_refused() {
 
     write_private(
         &dir.path().join("ca.key"),
-        KeyPair::generate().unwrap().serialize_pem().as_bytes(),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .unwrap()
+            .serialize_pem()
+            .as_bytes(),
     )
     .unwrap();
     assert!(matches!(

@@ -68,7 +68,9 @@ impl BackendHealth {
         for key in keys {
             // The insertion fails if the programs have already created the entry, or if the map is
             // full. The caller can do nothing about either.
-            let _ = self.stats.insert(key, ConnectStats::default(), BPF_NOEXIST);
+            let _ = self
+                .stats
+                .insert(key, &ConnectStats::default(), BPF_NOEXIST);
         }
     }
 

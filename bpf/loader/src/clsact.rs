@@ -7,11 +7,13 @@
 use std::path::{Path, PathBuf};
 
 use aya::programs::links::Link as _;
-use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttachOptions, TcError, TcHandle};
+use aya::programs::tc::{self, NlOptions, SchedClassifierLink, TcAttach, TcError, TcHandle};
 use aya::programs::{ProgramError, SchedClassifier, TcAttachType};
 
 use crate::error::DatapathError;
-use crate::hooks::{InterfaceProgram, POSITIONS, existing_interface, position, remove_pin};
+use crate::hooks::{
+    InterfaceProgram, POSITIONS, existing_interface, interface_name, position, remove_pin,
+};
 
 /// The base priority of the datapath's filters. The priorities that the kernel assigns start at
 /// 49,152, so this lower value makes the datapath's filters run first.
@@ -61,8 +63,10 @@ pub(crate) fn attach(
         },
     };
 
+    let interface = interface_name(interface);
+
     // Filters need a clsact qdisc, so add the qdisc unless the interface already has it.
-    if let Err(error) = tc::qdisc_add_clsact(interface)
+    if let Err(error) = tc::qdisc_add_clsact(&interface)
         && errno(&error) != Some(libc::EEXIST)
     {
         return Err(attach_error(error.into()));
@@ -70,7 +74,8 @@ pub(crate) fn attach(
 
     // Try to replace the program of an existing filter, and create the filter if there is none.
     let priority = priority(placement);
-    let existing_filter = SchedClassifierLink::attached(interface, hook, priority, HANDLE, None);
+    let existing_filter =
+        SchedClassifierLink::attached(&interface, hook.into(), priority, HANDLE, None);
     let existing_filter =
         existing_filter.map_err(|error| attach_error(TcError::IoError(error).into()))?;
     let (id, is_new) = match program.attach_to_link(existing_filter) {
@@ -80,10 +85,11 @@ pub(crate) fn attach(
                 handle: HANDLE,
                 classid: None,
             };
-            let options = TcAttachOptions::Netlink(options);
-            let id = program
-                .attach_with_options(interface, hook, options)
-                .map_err(attach_error)?;
+            let place = TcAttach::Netlink {
+                parent: hook.into(),
+                options,
+            };
+            let id = program.attach(&interface, place).map_err(attach_error)?;
             (id, true)
         }
         replaced => (replaced.map_err(attach_error)?, false),
@@ -112,8 +118,8 @@ pub(crate) fn detach_unknown(directory: &Path) {
     {
         for hook in [TcAttachType::Ingress, TcAttachType::Egress] {
             let filter = SchedClassifierLink::attached(
-                &interface,
-                hook,
+                &interface_name(&interface),
+                hook.into(),
                 PRIORITY.saturating_add_signed(position),
                 HANDLE,
                 None,
@@ -145,8 +151,13 @@ pub(crate) fn detach(program: InterfaceProgram, directory: &Path) -> Result<(), 
             source: Box::new(source),
         };
 
-        let filter =
-            SchedClassifierLink::attached(&interface, hook, priority(program), HANDLE, None);
+        let filter = SchedClassifierLink::attached(
+            &interface_name(&interface),
+            hook.into(),
+            priority(program),
+            HANDLE,
+            None,
+        );
         let filter = filter.map_err(|error| detach_error(TcError::IoError(error).into()))?;
         match filter.detach() {
             Err(ProgramError::NetlinkError(error))

@@ -1174,6 +1174,20 @@ pub(crate) fn load(
     config: NodeConfig,
     sizes: &MapSizes,
 ) -> Result<Ebpf, DatapathError> {
+    load_with(build, pins, config, sizes, |loader, object| {
+        loader.load(object)
+    })
+}
+
+/// Works like [`load`], but leaves the last step to `finish`, which gets the configured loader and
+/// the object file.
+pub(crate) fn load_with(
+    build: Build,
+    pins: &[(&str, &Path)],
+    config: NodeConfig,
+    sizes: &MapSizes,
+    finish: impl FnOnce(&mut EbpfLoader<'_>, &[u8]) -> Result<Ebpf, aya::EbpfError>,
+) -> Result<Ebpf, DatapathError> {
     let config = [config];
     let ipcache_lines = sizes.ipcache_lines();
     let connection_groups = sizes.connection_groups();
@@ -1199,5 +1213,5 @@ pub(crate) fn load(
         loader.map_pin_path(name, *path);
     }
 
-    loader.load(object).map_err(DatapathError::Object)
+    finish(&mut loader, object).map_err(DatapathError::Object)
 }

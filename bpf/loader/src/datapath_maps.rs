@@ -283,7 +283,7 @@ impl DatapathMaps {
     pub fn set_tunnel_sources(&mut self, sources: [Address; 2]) -> Result<(), MapError> {
         for (index, source) in (0..).zip(sources) {
             self.tunnel_sources
-                .set(index, source, 0)
+                .set(index, &source, 0)
                 .map_err(MapError::reading(TUNNEL_SOURCES))?;
         }
         Ok(())

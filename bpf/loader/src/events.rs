@@ -104,7 +104,7 @@ impl Events {
         };
 
         self.control
-            .set(0, control, 0)
+            .set(0, &control, 0)
             .map_err(MapError::reading(EVENT_CONTROL))
     }
 
@@ -168,7 +168,7 @@ impl Drop for Events {
     fn drop(&mut self) {
         // Tell the BPF programs to stop reporting events. Ignore a failure, because they stop
         // anyway when this reader's subscription expires.
-        let _ = self.control.set(0, EventControl::default(), 0);
+        let _ = self.control.set(0, &EventControl::default(), 0);
     }
 }
 

@@ -71,7 +71,7 @@ impl Generation {
         // arm64, a program could otherwise see the new counter before the earlier map changes.
         fence(Ordering::Release);
         self.map
-            .set(0, number, 0)
+            .set(0, &number, 0)
             .map_err(MapError::reading(GENERATION))?;
         self.number = number;
         Ok(())

@@ -5,6 +5,7 @@
 //! always runs exactly one version of a program, except for a moment during a switch between tcx
 //! links and [`clsact`](crate::clsact) filters.
 
+use std::ffi::CString;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -13,7 +14,7 @@ use std::path::{Path, PathBuf};
 use aya::Ebpf;
 use aya::maps::SockMap;
 use aya::programs::links::FdLink;
-use aya::programs::tc::TcAttachOptions;
+use aya::programs::tc::TcAttach;
 use aya::programs::{
     CgroupAttachMode, LinkOrder, Program, ProgramError, SchedClassifier, TcAttachType,
 };
@@ -474,6 +475,12 @@ fn attach_classifier(
     Ok(is_new)
 }
 
+/// Converts the name of an interface for the kernel. A name with a zero byte becomes the empty name,
+/// which no interface has either.
+pub(crate) fn interface_name(name: &str) -> CString {
+    CString::new(name).unwrap_or_default()
+}
+
 /// Attaches a program to an interface with a new tcx link, and returns the link.
 ///
 /// The link is inserted at the first of `relative_places` that the kernel accepts. The kernel
@@ -487,8 +494,13 @@ fn create_tcx_link(
 ) -> Result<FdLink, DatapathError> {
     let InterfaceProgram { name, hook } = program;
     let attach_failure = attach_error(name, Path::new(interface));
+    let interface = interface_name(interface);
     let mut attach = |order| {
-        loaded_program.attach_with_options(interface, hook, TcAttachOptions::TcxOrder(order))
+        let place = TcAttach::Tcx {
+            attach_type: hook,
+            order,
+        };
+        loaded_program.attach(&interface, place)
     };
 
     // The programs in `RAW_IP_PROGRAMS` add and remove a temporary Ethernet header on interfaces

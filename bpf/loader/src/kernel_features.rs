@@ -1,5 +1,6 @@
 //! Detects the features of the running kernel, and describes the fallback for each missing feature.
 
+use std::ffi::CStr;
 use std::fmt;
 use std::io::ErrorKind;
 
@@ -14,7 +15,7 @@ use crate::error::DatapathError;
 /// because distributions backport BPF features: RHEL 9, for example, reports version 5.14.
 pub(crate) const OLDEST_TESTED: (u32, u32) = (6, 1);
 /// The name of the loopback interface, which exists in every network namespace.
-const LOOPBACK: &str = "lo";
+const LOOPBACK: &CStr = c"lo";
 
 /// A kernel feature that the datapath uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -6,14 +6,8 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-#[cfg(feature = "trial")]
-use crate::map_specs::MapSpec;
 use crate::syscall::{Attributes, bpf, owned, pair};
 
-#[cfg(feature = "trial")]
-const BPF_MAP_CREATE: libc::c_long = 0;
-#[cfg(feature = "trial")]
-const BPF_OBJ_PIN: libc::c_long = 6;
 const BPF_OBJ_GET: libc::c_long = 7;
 const BPF_LINK_UPDATE: libc::c_long = 29;
 const BPF_LINK_DETACH: libc::c_long = 34;
@@ -50,28 +44,4 @@ fn open(path: &Path) -> io::Result<OwnedFd> {
     // Pass the path of the pinned link in the `bpf_attr` field `pathname`.
     get[0] = path.as_ptr() as u64;
     owned(bpf(BPF_OBJ_GET, &mut get)?)
-}
-
-/// Creates a `BPF_MAP_TYPE_HASH` with the sizes of `spec` and pins it, for tests.
-///
-/// # Errors
-/// The error of the kernel.
-#[cfg(feature = "trial")]
-pub(crate) fn create_hash(path: &Path, spec: &MapSpec) -> io::Result<()> {
-    const BPF_MAP_TYPE_HASH: i32 = 1;
-    let number = |size: u32| i32::try_from(size).map_err(io::Error::other);
-
-    let mut create: Attributes = [0; 16];
-    // Describe the new map in the `bpf_attr` fields `map_type`, `key_size`, `value_size` and
-    // `max_entries`.
-    create[0] = pair(BPF_MAP_TYPE_HASH, number(spec.key_size)?)?;
-    create[1] = pair(number(spec.value_size)?, number(spec.max_entries)?)?;
-    let map = owned(bpf(BPF_MAP_CREATE, &mut create)?)?;
-
-    let path = CString::new(path.as_os_str().as_bytes())?;
-    let mut pin: Attributes = [0; 16];
-    // Pass the path and the map to pin there in the `bpf_attr` fields `pathname` and `bpf_fd`.
-    pin[0] = path.as_ptr() as u64;
-    pin[1] = pair(map.as_raw_fd(), 0)?;
-    bpf(BPF_OBJ_PIN, &mut pin).map(drop)
 }

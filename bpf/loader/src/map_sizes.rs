@@ -268,7 +268,7 @@ impl MapSizes {
 
     /// Estimates the memory of all maps on this machine. Some maps have entries for each CPU.
     pub fn memory(&self) -> MapMemory {
-        let cpus = aya::util::nr_cpus().map_or(1, |cpus| cpus as u64);
+        let cpus = aya::util::nr_cpus().map_or(1, |cpus| u64::from(cpus.get()));
         let mut total = MapMemory::default();
         for (_, spec) in map_specs::all(self) {
             let memory = memory_of(&spec, cpus);

@@ -425,8 +425,8 @@ pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 14] = [
 ];
 
 #[cfg(feature = "trial")]
-pub(crate) fn of_lru_map(map: LruMap, sizes: &MapSizes) -> (&'static str, MapSpec) {
-    let map_name = match map {
+pub(crate) const fn name_of_lru_map(map: LruMap) -> &'static str {
+    match map {
         LruMap::Affinity => AFFINITY,
         LruMap::Connections => CONNECTIONS,
         LruMap::Fragments => FRAGMENTS,
@@ -434,11 +434,7 @@ pub(crate) fn of_lru_map(map: LruMap, sizes: &MapSizes) -> (&'static str, MapSpe
         LruMap::ServiceFlows => SERVICE_FLOWS,
         LruMap::Sockets => SOCKET_SERVICE,
         LruMap::UdpPeers => UDP_PEERS,
-    };
-    all(sizes)
-        .into_iter()
-        .find(|(name, _)| *name == map_name)
-        .expect("`all` has every map")
+    }
 }
 
 /// Reads the specification of the map that is pinned at `path`.

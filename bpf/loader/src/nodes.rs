@@ -34,7 +34,7 @@ impl Nodes<'_> {
 
         let _change = Change::of(self.generation)?;
         self.map
-            .set(number.0, node, 0)
+            .set(number.0, &node, 0)
             .map_err(MapError::reading(NODES))
     }
 

@@ -97,7 +97,7 @@ impl ProxyMaps {
 
     pub fn set_proxy(&mut self, proxy: Proxy) -> Result<(), MapError> {
         self.proxy
-            .set(0, proxy, 0)
+            .set(0, &proxy, 0)
             .map_err(|source| MapError::writing(PROXY, 1, source))
     }
 

@@ -5,7 +5,6 @@
 //! and a packet in a tunnel has no tunnel key.
 
 use std::fmt;
-use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
@@ -18,13 +17,37 @@ use crate::datapath_maps::DatapathMaps;
 use crate::error::DatapathError;
 use crate::events::Events;
 use crate::hooks;
-use crate::link;
 use crate::map_sizes::MapSizes;
-use crate::map_specs::{self, MapSpec};
+use crate::map_specs;
 use crate::map_usage::MapUsage;
 use crate::object::Build;
 use crate::prefilter::PrefilterMap;
 use crate::tail_calls;
+
+/// Returns a copy of an object file in which all LRU hash maps are plain hash maps.
+///
+/// BTF encodes the type of a map as the length of an array, and all maps of a type share that array.
+/// Its record has six words: name, kind, size, element type, index type and length.
+fn without_lru_maps(object: &[u8]) -> Vec<u8> {
+    const ARRAY_HEADER: [u8; 12] = [0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0];
+    const LRU_HASH: [u8; 4] = 9_u32.to_le_bytes();
+    const HASH: [u8; 4] = 1_u32.to_le_bytes();
+    const RECORD_LEN: usize = 24;
+
+    let record_ends: Vec<usize> = object
+        .windows(RECORD_LEN)
+        .enumerate()
+        .filter(|(_, record)| record.starts_with(&ARRAY_HEADER) && record.ends_with(&LRU_HASH))
+        .map(|(start, _)| start + RECORD_LEN)
+        .collect();
+    let [end] = record_ends[..] else {
+        panic!("expected one array of length 9 in the BTF, found them at {record_ends:?}");
+    };
+
+    let mut object = object.to_vec();
+    object[end - HASH.len()..end].copy_from_slice(&HASH);
+    object
+}
 
 /// BPF programs and maps that are loaded for test runs, without being attached or pinned.
 pub struct Trial {
@@ -181,39 +204,24 @@ impl Trial {
         })
     }
 
-    /// Loads the production programs, but replaces one LRU map with a plain hash map of capacity
-    /// `entries`. Unlike an LRU map, the hash map can fill up, so tests can make insertions fail.
-    ///
-    /// The hash map is pinned in `directory`, on a bpf filesystem, until the programs are loaded.
+    /// Loads the production programs with plain hash maps in place of the LRU maps, and gives `map`
+    /// the capacity `entries`. Unlike an LRU map, a hash map can fill up, so tests can make
+    /// insertions fail.
     ///
     /// # Errors
     /// [`DatapathError`] if the kernel refuses a program or a map.
     pub fn load_with_small_hash(
         config: NodeConfig,
         sizes: &MapSizes,
-        directory: &Path,
         map: LruMap,
         entries: u32,
     ) -> Result<Self, DatapathError> {
-        let (name, spec) = map_specs::of_lru_map(map, sizes);
-        let path = directory.join(name);
-        let failed = |source| DatapathError::Directory {
-            action: "pin a map at",
-            path: path.clone(),
-            source,
-        };
-        link::create_hash(
-            &path,
-            &MapSpec {
-                max_entries: entries,
-                ..spec
-            },
-        )
-        .map_err(failed)?;
-
-        let loaded = datapath::load(Build::Released, &[(name, &path)], config, sizes);
-        fs::remove_file(&path).map_err(failed)?;
-        Self::from_object(loaded?, &config, sizes)
+        let object = datapath::load_with(Build::Released, &[], config, sizes, |loader, object| {
+            loader
+                .map_max_entries(map_specs::name_of_lru_map(map), entries)
+                .load(&without_lru_maps(object))
+        })?;
+        Self::from_object(object, &config, sizes)
     }
 
     /// Attaches the socket programs to a cgroup. Pins their links in `directory`, on a bpf filesystem.
@@ -244,7 +252,7 @@ impl Trial {
         let Some(Program::Xdp(program)) = self.object.program_mut(name) else {
             return Err(DatapathError::Missing(name));
         };
-        let attached = program.attach(interface, XdpMode::Driver);
+        let attached = program.attach(&hooks::interface_name(interface), XdpMode::Driver);
         attached.map(drop).map_err(|source| DatapathError::Attach {
             program: name,
             target: interface.to_owned(),

@@ -7,7 +7,7 @@ use aya::Ebpf;
 use aya::programs::{Program, ProgramError, XdpMode};
 
 use crate::error::DatapathError;
-use crate::hooks::{interface_directory, pin, remove_others, replace_pinned};
+use crate::hooks::{interface_directory, interface_name, pin, remove_others, replace_pinned};
 use crate::link;
 
 /// The name of the XDP program, and of the pin of its link.
@@ -89,7 +89,7 @@ fn attach(
         return Ok(Ok(()));
     }
 
-    let id = match program.attach(interface, XdpMode::Driver) {
+    let id = match program.attach(&interface_name(interface), XdpMode::Driver) {
         Ok(id) => id,
         Err(ProgramError::SyscallError(error)) => return Ok(Err(refusal(&error.io_error))),
         // After `EINVAL`, aya retries through netlink, whose error includes the driver's reason.

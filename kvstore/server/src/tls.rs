@@ -256,7 +256,7 @@ impl TlsSource {
 /// Returns a crypto provider that is limited to these TLS 1.2 cipher suites. An empty list allows
 /// all.
 pub(crate) fn provider(cipher_suites: &[CipherSuite]) -> Arc<CryptoProvider> {
-    let mut provider = rustls::crypto::ring::default_provider();
+    let mut provider = landbridge_tls::provider();
     if !cipher_suites.is_empty() {
         // As in etcd, the cipher suite setting restricts only TLS 1.2.
         provider
@@ -384,7 +384,7 @@ mod tests {
 
     #[test]
     fn the_common_name_is_the_user_and_a_corrupt_certificate_does_not_panic() {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = rcgen::CertificateParams::new(Vec::new()).unwrap();
         params
             .distinguished_name

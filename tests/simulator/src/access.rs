@@ -45,10 +45,10 @@ impl Credentials {
         let mut ca = CertificateParams::default();
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         ca.distinguished_name.push(DnType::CommonName, "peers");
-        let ca_key = KeyPair::generate()?;
+        let ca_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let ca_pem = ca.self_signed(&ca_key)?.pem();
 
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let names = ["*.mesh.cilium.io", "127.0.0.1"].map(str::to_owned);
         let certificate =
             CertificateParams::new(names)?.signed_by(&key, &Issuer::new(ca, ca_key))?;

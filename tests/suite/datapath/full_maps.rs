@@ -311,7 +311,7 @@ fn failed_insertions_are_counted_by_map() {
     let (_lab, host) = one_node("no-room");
     let folder = host.bpf_folder().unwrap();
     let scarce = |map| {
-        let mut trial = Trial::load_with_small_hash(config(), &SIZES, &folder, map, 1).unwrap();
+        let mut trial = Trial::load_with_small_hash(config(), &SIZES, map, 1).unwrap();
         fill(&mut trial);
         trial
     };

@@ -11,8 +11,12 @@ pub(crate) fn write_certificates(folder: &Path) -> [String; 3] {
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     ca.distinguished_name.push(DnType::CommonName, "CA of etcd");
     let (ca, key) = (
-        CertifiedIssuer::self_signed(ca, KeyPair::generate().unwrap()).unwrap(),
-        KeyPair::generate().unwrap(),
+        CertifiedIssuer::self_signed(
+            ca,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        )
+        .unwrap(),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
     );
     let certificate = CertificateParams::new([1, 2, 3].map(|node| format!("172.30.1.{node}")))
         .unwrap()

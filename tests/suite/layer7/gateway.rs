@@ -425,7 +425,7 @@ mod full {
         let apply_secret = |key: Option<&str>, last_year| {
             let mut params = rcgen::CertificateParams::new(["shop.example".to_owned()]).unwrap();
             params.not_after = rcgen::date_time_ymd(last_year, 12, 31);
-            let own_key = rcgen::KeyPair::generate().unwrap();
+            let own_key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let certificate = params.self_signed(&own_key).unwrap().pem();
             let data = json!({"tls.crt": certificate, "tls.key": key.map_or(own_key.serialize_pem(), str::to_owned)});
             let secret = json!({"apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/tls", "metadata": {"name": "tls", "namespace": "shop"}, "stringData": data});

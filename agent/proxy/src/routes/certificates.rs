@@ -11,7 +11,6 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{
     WebPkiServerVerifier, verify_server_cert_signed_by_trust_anchor, verify_server_name,
 };
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
@@ -68,7 +67,7 @@ pub(super) fn server_config(
     listener: &Listener,
     store: &Store,
 ) -> anyhow::Result<Arc<ServerConfig>> {
-    let provider = Arc::new(default_provider());
+    let provider = Arc::new(landbridge_tls::provider());
     let client_verifier = if listener.client_cas.is_empty() {
         WebPkiClientVerifier::no_client_auth()
     } else {
@@ -108,7 +107,7 @@ impl BackendTls {
         is_http2: bool,
         store: &Store,
     ) -> anyhow::Result<Self> {
-        let provider = Arc::new(default_provider());
+        let provider = Arc::new(landbridge_tls::provider());
 
         // A custom verifier is needed because the policy may accept names other than the SNI
         // hostname.
@@ -192,7 +191,11 @@ fn key(name: &str, store: &Store) -> anyhow::Result<CertifiedKey> {
     let key = PrivateKeyDer::from_pem_slice(record.key.as_bytes())
         .ok()
         .with_context(|| format!("{name} has no key"))?;
-    Ok(CertifiedKey::from_der(chain, key, &default_provider())?)
+    Ok(CertifiedKey::from_der(
+        chain,
+        key,
+        &landbridge_tls::provider(),
+    )?)
 }
 
 fn all_certificates(
@@ -286,7 +289,9 @@ impl ServerCertVerifier for BackendVerifier {
         if self.trusted.iter().any(|trusted| trusted == certificate) {
             common_name = check_trusted_certificate(certificate, now)?;
         } else {
-            let algorithms = default_provider().signature_verification_algorithms.all;
+            let algorithms = landbridge_tls::provider()
+                .signature_verification_algorithms
+                .all;
             verify_server_cert_signed_by_trust_anchor(
                 &certificate.try_into()?,
                 &self.roots,
@@ -400,7 +405,7 @@ mod tests {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.not_after = date_time_ymd(last_year, 1, 1);
 
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         Arc::new(Certificates {
             chain: params.self_signed(&key).unwrap().pem(),
             key: key.serialize_pem(),

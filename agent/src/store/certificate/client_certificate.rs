@@ -122,7 +122,10 @@ mod tests {
         (params.not_before, params.not_after) =
             (now.into(), (now + Duration::from_hours(1)).into());
         let cas = [1, 2].map(|number| {
-            let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+            let (mut params, key) = (
+                CertificateParams::default(),
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            );
             params.serial_number = Some(SerialNumber::from(number));
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             (
@@ -131,7 +134,10 @@ mod tests {
             )
         });
         let certificate = params
-            .signed_by(&KeyPair::generate().unwrap(), &cas[0].1)
+            .signed_by(
+                &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+                &cas[0].1,
+            )
             .unwrap()
             .pem();
         std::fs::write(&files.certificate, certificate).unwrap();

@@ -218,7 +218,7 @@ impl WorkloadCertificateKeeper {
         let mut keys = BTreeMap::new();
         let mut record = WorkloadRequests::default();
         for (&identity, &pod) in pods.iter().take(WorkloadRequests::MAX_REQUESTS) {
-            let key = KeyPair::generate()?;
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
             record.requests.insert(
                 identity,
                 WorkloadRequest {
@@ -302,7 +302,10 @@ mod tests {
     fn a_certificate_is_renewed_after_two_thirds_of_its_time_and_when_the_ca_changes() {
         let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_790_000_000);
         let [(ca, issuer), (other_ca, _)] = [(); 2].map(|()| {
-            let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+            let (mut params, key) = (
+                CertificateParams::default(),
+                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            );
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             (
                 params.self_signed(&key).unwrap().pem(),
@@ -313,7 +316,10 @@ mod tests {
         (params.not_before, params.not_after) =
             (start.into(), (start + Duration::from_hours(24)).into());
         let certificate = params
-            .signed_by(&KeyPair::generate().unwrap(), &issuer)
+            .signed_by(
+                &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+                &issuer,
+            )
             .unwrap()
             .pem();
         let held = Svids::from([(

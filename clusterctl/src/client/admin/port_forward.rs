@@ -136,8 +136,7 @@ impl ApiserverPod {
             self.name
         );
 
-        let config =
-            ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let config = ClientConfig::builder_with_provider(Arc::new(landbridge_tls::provider()));
         let config = config
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots);

@@ -420,7 +420,10 @@ fn corrupt_messages_are_refused_or_decoded() {
             drop(peer::snapshot_meta_from_proto(message));
         }
         if let Ok(message) = proto::VoteRequest::decode(&*spoiled(ask.encode_to_vec())) {
-            drop(peer::vote_request_from_proto(message));
+            drop(peer::vote_request_from_proto(
+                message,
+                Vote::new_committed(1, 1),
+            ));
         }
         if let Ok(message) = proto::VoteResponse::decode(&*spoiled(voted.encode_to_vec())) {
             drop(peer::vote_response_from_proto(message));

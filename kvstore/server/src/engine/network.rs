@@ -11,8 +11,8 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -157,7 +157,7 @@ impl PeerConnection {
         responses: tonic::Streaming<proto::AppendResponse>,
         timer: Option<RoundTripTimer>,
         interrupted: CancellationToken,
-    ) -> BoxStream<'static, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
+    ) -> BoxStream<'static, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>> {
         let responses = responses.take_until(interrupted.clone().cancelled_owned());
         let responses = responses.map(move |response| match response {
             Ok(response) => {
@@ -194,10 +194,10 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let mut responses = self.stream_append(stream::iter([request]), option).await?;
         match responses.next().await {
-            Some(response) => Ok(response?.into()),
+            Some(response) => response,
             None => Err(Self::unreachable("the member did not answer").into()),
         }
     }
@@ -213,7 +213,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
     ) -> BoxFuture<
         '_,
         Result<
-            BoxStream<'_, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>,
+            BoxStream<'_, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>,
             RPCError<TypeConfig>,
         >,
     >

@@ -34,12 +34,12 @@ openraft::declare_raft_types!(
 pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
 pub(super) type LogId = openraft::LogId<CommittedLeaderId<u64>>;
 pub(super) type Vote = openraft::Vote<LeaderId<u64, u64>>;
-pub(super) type Payload = openraft::EntryPayload<Proposal, u64, Member>;
+pub(super) type Payload = openraft::EntryPayload<Proposal, Membership>;
 pub(super) type Entry = openraft::Entry<CommittedLeaderId<u64>, Payload>;
 pub(super) type Membership = openraft::Membership<u64, Member>;
-pub(super) type StoredMembership = openraft::StoredMembership<CommittedLeaderId<u64>, u64, Member>;
-pub(super) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId<u64>, u64, Member>;
-pub(super) type Snapshot = openraft::Snapshot<CommittedLeaderId<u64>, u64, Member, SnapshotFile>;
+pub(super) type StoredMembership = openraft::StoredMembership<CommittedLeaderId<u64>, Membership>;
+pub(super) type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId<u64>, Membership>;
+pub(super) type Snapshot = openraft::Snapshot<CommittedLeaderId<u64>, Membership, SnapshotFile>;
 pub(super) type Flushed = openraft::storage::IOFlushed<TypeConfig>;
 pub(super) type ServerMetrics = WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>;
 pub(super) type LogState = openraft::LogState<TypeConfig>;

@@ -101,7 +101,9 @@ mod tests {
             params.extended_key_usages = usages;
             params.not_before = rcgen::date_time_ymd(2020, 1, 1);
             params.not_after = rcgen::date_time_ymd(2030, 1, 1);
-            let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
+            let certificate = params
+                .self_signed(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
+                .unwrap();
             let now = rcgen::date_time_ymd(year, 1, 2)
                 .unix_timestamp()
                 .unsigned_abs();

@@ -28,7 +28,11 @@ impl Ca {
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
         params.distinguished_name.push(DnType::CommonName, name);
-        let issuer = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let issuer = CertifiedIssuer::self_signed(
+            params,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        )
+        .unwrap();
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("ca.crt"), issuer.pem()).unwrap();
         Self { issuer, dir }
@@ -59,7 +63,7 @@ impl Ca {
             .distinguished_name
             .push(DnType::CommonName, common_name);
         change(&mut params);
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let file = |extension| self.dir.path().join(format!("{common_name}.{extension}"));
         let files = Files {

@@ -46,7 +46,7 @@ pub(super) fn pair(dir: &Path, urls: &[ListenUrl], years: u64) -> Result<Certifi
         ExtendedKeyUsagePurpose::ClientAuth,
     ];
 
-    let key_pair = KeyPair::generate()?;
+    let key_pair = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let signed_certificate = params.self_signed(&key_pair)?;
 
     DirBuilder::new()

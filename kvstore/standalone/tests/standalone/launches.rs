@@ -51,7 +51,7 @@ fn kubeadm() {
 #[test]
 fn variables_of_a_chart() {
     let Some(network) = network() else { return };
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     std::fs::write(network.dir().join("jwt-token.pem"), key.serialize_pem()).unwrap();
     let variables = [
         ("ALLOW_NONE_AUTHENTICATION", "yes"),

@@ -33,7 +33,10 @@ impl Pki {
     pub(super) fn create(folder: &Path, api_server: &[IpAddr]) -> Result<Self, DeploymentError> {
         let mut ca = params("landbridge-lab", Vec::new())?;
         ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        let ca = CertifiedIssuer::self_signed(ca, KeyPair::generate()?)?;
+        let ca = CertifiedIssuer::self_signed(
+            ca,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+        )?;
 
         let names = API_SERVER_NAMES.map(str::to_owned).into_iter();
         let names = names
@@ -41,16 +44,16 @@ impl Pki {
             .collect();
         let mut server = params("kube-apiserver", names)?;
         server.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        let server_key = KeyPair::generate()?;
+        let server_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
 
         let mut admin = params("admin", Vec::new())?;
         admin
             .distinguished_name
             .push(DnType::OrganizationName, "system:masters");
         admin.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        let admin_key = KeyPair::generate()?;
+        let admin_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
 
-        let service_accounts = KeyPair::generate()?;
+        let service_accounts = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let pki = Self {
             folder: folder.to_owned(),
             ca: ca.pem(),

@@ -241,9 +241,9 @@ fn self_signed(
         .push(DnType::CommonName, common_name);
     params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
 
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = params.self_signed(&key).unwrap();
-    let config = ServerConfig::builder()
+    let config = landbridge_tls::server_builder()
         .with_no_client_auth()
         .with_single_cert(vec![certificate.der().clone()], key.into())
         .unwrap();
@@ -351,7 +351,7 @@ async fn a_response_may_end_without_a_close_notify_unless_it_is_incomplete() {
             false,
         ),
     ] {
-        let config = ServerConfig::builder().with_no_client_auth();
+        let config = landbridge_tls::server_builder().with_no_client_auth();
         let node = with_tls_backend(config, false, move |mut stream| async move {
             stream.read_u8().await.unwrap();
             stream.write_all(response.as_bytes()).await.unwrap();
@@ -372,7 +372,7 @@ async fn a_response_may_end_without_a_close_notify_unless_it_is_incomplete() {
 
 #[tokio::test(start_paused = true)]
 async fn an_upgrade_reaches_an_http2_backend_with_tls() {
-    let config = ServerConfig::builder().with_no_client_auth();
+    let config = landbridge_tls::server_builder().with_no_client_auth();
     let node = with_tls_backend(config, true, |stream| async {
         let web = match stream.get_ref().1.alpn_protocol() {
             Some(_) => Web::http2(10),
@@ -401,7 +401,8 @@ async fn a_backend_that_requires_a_client_certificate_shows_the_reason() {
         .unwrap();
 
     for is_http2 in [false, true] {
-        let config = ServerConfig::builder().with_client_cert_verifier(Arc::clone(&verifier));
+        let config =
+            landbridge_tls::server_builder().with_client_cert_verifier(Arc::clone(&verifier));
         let node = with_tls_backend(config, is_http2, |_| async {});
 
         let response = connect(&node, "192.0.2.1").ask("POST /").await;

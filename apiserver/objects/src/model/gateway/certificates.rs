@@ -142,7 +142,7 @@ fn key_pair(secret: &Value) -> Result<Certificates, &'static str> {
         _ => return Err("has no unencrypted private key as PEM in tls.key"),
     };
 
-    match CertifiedKey::from_der(chain, key, &rustls::crypto::ring::default_provider()) {
+    match CertifiedKey::from_der(chain, key, &landbridge_tls::provider()) {
         Ok(_) => Ok(pem),
         Err(Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
             Err("has a tls.key that does not belong to its first certificate")

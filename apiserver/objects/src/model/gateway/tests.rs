@@ -259,7 +259,7 @@ fn a_certificate_outside_its_validity_is_served_with_a_warning() {
     const DAY: i64 = 24 * 3600;
     let secret = |name: &str, days: u8| {
         let (key, mut params) = (
-            rcgen::KeyPair::generate().unwrap(),
+            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
             rcgen::CertificateParams::default(),
         );
         (params.not_before, params.not_after) = (

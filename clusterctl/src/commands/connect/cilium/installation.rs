@@ -458,7 +458,10 @@ mod tests {
         name: &str,
         signer: Option<&Issuer<'_, KeyPair>>,
     ) -> CertifiedIssuer<'static, KeyPair> {
-        let (mut params, key) = (CertificateParams::default(), KeyPair::generate().unwrap());
+        let (mut params, key) = (
+            CertificateParams::default(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         params.distinguished_name.push(DnType::CommonName, name);
         (params.is_ca, params.not_after) = (
             IsCa::Ca(BasicConstraints::Unconstrained),

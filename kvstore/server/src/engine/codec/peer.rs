@@ -1,8 +1,8 @@
 //! Converts the Raft messages that members exchange to and from protocol buffers.
 
 use openraft::raft::{
-    AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest,
+    VoteResponse,
 };
 
 use super::log::{
@@ -53,16 +53,17 @@ pub(in crate::engine) fn append_from_proto(
 }
 
 pub(in crate::engine) fn appended_to_proto(
-    result: &StreamAppendResult<TypeConfig>,
+    result: &AppendResult<TypeConfig>,
 ) -> proto::AppendResponse {
     let result = match result {
         Ok(log_id) => append_response::Result::Matching(proto::Matching {
             log_id: log_id.as_ref().map(log_id_to_proto),
         }),
-        Err(StreamAppendError::Conflict(log_id)) => {
+        // Without the hint, the leader finds the end of the common log by bisection.
+        Err(AppendError::Conflict { log_id, hint: _ }) => {
             append_response::Result::Conflict(log_id_to_proto(log_id))
         }
-        Err(StreamAppendError::HigherVote(vote)) => {
+        Err(AppendError::HigherVote(vote)) => {
             append_response::Result::HigherVote(vote_to_proto(vote))
         }
     };
@@ -73,17 +74,18 @@ pub(in crate::engine) fn appended_to_proto(
 
 pub(in crate::engine) fn appended_from_proto(
     response: proto::AppendResponse,
-) -> Result<StreamAppendResult<TypeConfig>, DecodeError> {
+) -> Result<AppendResult<TypeConfig>, DecodeError> {
     Ok(
         match required(response.result, "the result of an append")? {
             append_response::Result::Matching(matching) => {
                 Ok(matching.log_id.map(log_id_from_proto))
             }
-            append_response::Result::Conflict(log_id) => {
-                Err(StreamAppendError::Conflict(log_id_from_proto(log_id)))
-            }
+            append_response::Result::Conflict(log_id) => Err(AppendError::Conflict {
+                log_id: log_id_from_proto(log_id),
+                hint: None,
+            }),
             append_response::Result::HigherVote(vote) => {
-                Err(StreamAppendError::HigherVote(vote_from_proto(vote)))
+                Err(AppendError::HigherVote(vote_from_proto(vote)))
             }
         },
     )
@@ -95,17 +97,28 @@ pub(in crate::engine) fn vote_request_to_proto(
     proto::VoteRequest {
         vote: Some(vote_to_proto(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(log_id_to_proto),
-        leadership_transfer: request.leadership_transfer,
+        leadership_transfer: request.leadership_transfer_from.is_some(),
     }
 }
 
+/// Decodes a vote request for a member whose current vote is `own_vote`.
+///
+/// A member votes despite its leader's lease only if that same leader has asked for the election.
+/// The message does not name that leader, but a term has at most one, and its successor campaigns
+/// for the next term. So a delayed request from an earlier transfer counts as an ordinary one.
 pub(in crate::engine) fn vote_request_from_proto(
     request: proto::VoteRequest,
+    own_vote: Vote,
 ) -> Result<VoteRequest<TypeConfig>, DecodeError> {
     let vote = vote_from_proto(required(request.vote, "the vote of a candidate")?);
-    let mut vote_request = VoteRequest::new(vote, request.last_log_id.map(log_id_from_proto));
-    vote_request.leadership_transfer = request.leadership_transfer;
-    Ok(vote_request)
+    let is_next_term = own_vote.leader_id.term.checked_add(1) == Some(vote.leader_id.term);
+    let is_transfer = request.leadership_transfer && own_vote.committed && is_next_term;
+
+    Ok(VoteRequest {
+        vote,
+        last_log_id: request.last_log_id.map(log_id_from_proto),
+        leadership_transfer_from: is_transfer.then_some(own_vote),
+    })
 }
 
 pub(in crate::engine) fn vote_response_to_proto(
@@ -194,4 +207,34 @@ pub(in crate::engine) fn installed_from_proto(
         response.vote,
         "the vote of a member",
     )?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_transfer_by_the_current_leader_overrides_its_lease() {
+        let leader = Vote::new_committed(7, 1);
+        let cases = [
+            // The member's vote, the candidate's term, the flag, and the expected leader.
+            (leader, 8, true, Some(leader)),
+            (leader, 8, false, None),
+            (leader, 7, true, None),
+            (leader, 9, true, None),
+            (Vote::new(7, 1), 8, true, None),
+        ];
+
+        for (own_vote, term, leadership_transfer, expected) in cases {
+            let message = proto::VoteRequest {
+                vote: Some(vote_to_proto(&Vote::new(term, 2))),
+                last_log_id: None,
+                leadership_transfer,
+            };
+
+            let request = vote_request_from_proto(message, own_vote).unwrap();
+
+            assert_eq!(request.leadership_transfer_from, expected, "{message:?}");
+        }
+    }
 }

@@ -8,6 +8,7 @@ use std::sync::{Arc, Weak};
 use futures_util::stream::{Stream, StreamExt, unfold};
 use landbridge_daemon::chain;
 use landbridge_kvstore_store::{HashKv, LeaseId};
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::{Fatal, RaftError};
 use tonic::{Request, Response, Status, Streaming};
 use tracing::warn;
@@ -90,7 +91,9 @@ impl PeerService {
         is_pre_vote: bool,
     ) -> Result<Response<proto::VoteResponse>, Status> {
         let engine = self.check_call(&request)?;
-        let request = codec::vote_request_from_proto(request.into_inner()).map_err(malformed)?;
+        let own_vote = engine.0.server_metrics.borrow_watched().vote;
+        let request =
+            codec::vote_request_from_proto(request.into_inner(), own_vote).map_err(malformed)?;
         if request.last_log_id.is_some_and(|last| last.index > 0) {
             refuse_without_data(&engine)?;
         }

@@ -63,7 +63,7 @@ fn self_signed(dir: &Path, name: &str) -> Files {
     params
         .distinguished_name
         .push(rcgen::DnType::CommonName, name);
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let certificate = params.self_signed(&key).unwrap();
     let files = Files {
         certificate: dir.join(name),

@@ -33,39 +33,41 @@ async fn assert_removed(engine: &Engine) {
     );
 }
 
-/// A client that gives up leaves the cluster in the joint configuration, in which it needs a quorum
-/// of both the old and the new voters.
+/// A client that gives up leaves a change in the log that has no quorum yet.
 #[test]
 fn the_leader_completes_a_change_whose_request_was_cancelled() {
     block_on(async {
-        let mut cluster = Cluster::new(3);
+        let mut cluster = Cluster::new(5);
         for node in &mut cluster.nodes {
             node.options.strict_reconfig_check = None;
         }
         cluster.start().await;
         cluster.all_published().await;
         let leader = cluster.leader().await;
-        let stopped = (leader + 1) % 3;
-        let removed = (leader + 2) % 3;
+        let [follower, removed, returning, stopped] = [1, 2, 3, 4].map(|step| (leader + step) % 5);
         let removed_id = cluster.engine(removed).status().member_id;
 
-        // After the removal, the voters are the leader and the stopped member. They have no quorum,
-        // so the change cannot finish yet.
+        // After the removal, two of four voters are running. They have no quorum, so the change
+        // cannot finish yet.
+        cluster.stop(returning).await;
         cluster.stop(stopped).await;
         let engine = cluster.engine(leader);
-        // Once both running members have the first entry, no election can discard it.
-        let has_begun = async || cluster.engine(removed).is_changing_members();
+        // Once both have the entry, the members without it are too few to discard it in an election.
+        let has_begun = async || cluster.engine(follower).is_changing_members();
         tokio::select! {
             outcome = engine.remove_member(removed_id) => panic!("the change has ended: {outcome:?}"),
             () = wait_until_async("the change to begin", has_begun) => {}
         }
 
-        cluster.restart(stopped).await;
+        cluster.restart(returning).await;
 
-        cluster.wait_for_voters(leader, 2).await;
-        assert!(!cluster.engine(leader).voters().contains(&removed_id));
-        cluster.stop(leader).await;
-        cluster.stop(stopped).await;
+        let has_ended = async || !cluster.engine(follower).is_changing_members();
+        wait_until_async("the change to end", has_ended).await;
+        let voters = cluster.engine(follower).voters();
+        assert!(voters.len() == 4 && !voters.contains(&removed_id));
+        for member in [leader, follower, returning] {
+            cluster.stop(member).await;
+        }
     });
 }
 

@@ -132,7 +132,11 @@ impl Network {
         params
             .distinguished_name
             .push(DnType::CommonName, "etcd-ca");
-        let ca = CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap();
+        let ca = CertifiedIssuer::self_signed(
+            params,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        )
+        .unwrap();
         for path in paths {
             let path = self.dir().join(path);
             fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -142,7 +146,7 @@ impl Network {
                 DnType::CommonName,
                 path.file_name().unwrap().to_str().unwrap(),
             );
-            let key = KeyPair::generate().unwrap();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let signed = params.signed_by(&key, &ca).unwrap();
             fs::write(path.with_file_name("ca.crt"), ca.pem()).unwrap();
             fs::write(path.with_extension("crt"), signed.pem()).unwrap();

@@ -19,7 +19,7 @@ pub(in crate::matrix) struct Certificate {
 
 impl Certificate {
     pub(in crate::matrix) fn generate() -> anyhow::Result<Self> {
-        let key = rcgen::KeyPair::generate()?;
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let params = rcgen::CertificateParams::new([SERVER_NAME.to_owned()])?;
         Ok(Self {
             certificate_pem: params.self_signed(&key)?.pem(),
@@ -30,7 +30,7 @@ impl Certificate {
     pub(super) fn acceptor(&self) -> anyhow::Result<TlsAcceptor> {
         let certificate = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes())?;
         let key = PrivateKeyDer::from_pem_slice(self.key_pem.as_bytes())?;
-        let config = ServerConfig::builder()
+        let config = landbridge_tls::server_builder()
             .with_no_client_auth()
             .with_single_cert(vec![certificate], key)?;
         Ok(Arc::new(config).into())
@@ -40,7 +40,7 @@ impl Certificate {
         let certificate = CertificateDer::from_pem_slice(self.certificate_pem.as_bytes())?;
         let mut roots = RootCertStore::empty();
         roots.add(certificate)?;
-        let config = ClientConfig::builder()
+        let config = landbridge_tls::client_builder()
             .with_root_certificates(roots)
             .with_no_client_auth();
         Ok(Arc::new(config).into())
