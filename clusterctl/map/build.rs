@@ -108,7 +108,7 @@ fn run(command: &mut Command) -> Result<(), String> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command.output().map_err(|error| {
         format!(
-            "cannot run {program} ({error}); install Node.js 18 or later with npm, then build again"
+            "cannot run {program} ({error}); install Node.js 26 or later with npm, then build again"
         )
     })?;
     if output.status.success() {

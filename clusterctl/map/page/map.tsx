@@ -1,4 +1,4 @@
-import { Controls, ReactFlow, useReactFlow, useStore } from "@xyflow/react";
+import { Controls, ReactFlow, useReactFlow, useViewportStore } from "@xyflow/react";
 import type { NodeMouseHandler } from "@xyflow/react";
 import { useCallback, useEffect, useMemo, useRef } from "react";
 import type { KeyboardEvent } from "react";
@@ -66,7 +66,7 @@ export function MeshMap(props: Props) {
   const placement = useLayout(view);
   const highlightedIds = useMemo(() => relatedIds(view, state.selected), [view, state.selected]);
   const mapNodes = useMemo(() => nodes(props, placement, highlightedIds), [live.mesh, view, highlightedIds, placement]);
-  const isFar = useStore((store) => store.transform[2] < FAR_ZOOM);
+  const isFar = useViewportStore((store) => store.transform[2] < FAR_ZOOM);
   const selectArc = useCallback((id: string) => act({ do: "select", id }), [act]);
   const revealCard = useViewport(placement, state.fits);
 
@@ -135,8 +135,8 @@ function emptyText({ live, state }: Props): string {
  */
 function useViewport({ cards, lanes }: Layout, fitCount: number): (id: string) => void {
   const flow = useReactFlow();
-  const width = useStore((store) => store.width);
-  const height = useStore((store) => store.height);
+  const width = useViewportStore((store) => store.width);
+  const height = useViewportStore((store) => store.height);
   const lastFit = useRef({ fits: -1, viewport: { x: 0, y: 0, zoom: 0 } });
 
   useEffect(() => {

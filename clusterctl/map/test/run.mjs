@@ -1,4 +1,4 @@
-// Runs tests: `node test/run.mjs [NAME…]`, by default those that need no browser. They are compiled first, for Node.js 18.
+// Runs tests: `node test/run.mjs [NAME…]`, by default those that need no browser. They are compiled first, for Node.js 26.
 import { build } from "esbuild";
 import { spawnSync } from "node:child_process";
 import { rmSync } from "node:fs";

@@ -66,7 +66,7 @@ impl Ui {
         let contexts = self.asking.contexts()?;
         ensure!(
             !landbridge_map::FILES.is_empty(),
-            "this clusterctl has no map: install Node.js 18 or later with npm, then build it again"
+            "this clusterctl has no map: install Node.js 26 or later with npm, then build it again"
         );
 
         runtime()?.block_on(async {
