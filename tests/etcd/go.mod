@@ -1,6 +1,6 @@
 module landbridge/tests/etcd
 
-go 1.26.7
+go 1.27.0
 
 tool (
 	go.etcd.io/etcd/etcdctl/v3

@@ -1,6 +1,6 @@
 module landbridge/tests/interop
 
-go 1.26.8
+go 1.27.0
 
 tool (
 	github.com/summerwind/h2spec/cmd/h2spec

@@ -1,6 +1,6 @@
 module landbridge/tests/kubernetes
 
-go 1.26.8
+go 1.27.0
 
 // Kubernetes requires its own modules in version 0.0.0, which does not exist.
 replace (

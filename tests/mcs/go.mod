@@ -1,6 +1,6 @@
 module landbridge/tests/mcs
 
-go 1.26.6
+go 1.27.0
 
 require sigs.k8s.io/mcs-api/conformance v0.5.2
 

@@ -1,6 +1,6 @@
 module landbridge/tests/tailscale
 
-go 1.26.8
+go 1.27.0
 
 tool (
 	tailscale.com/cmd/tailscale
