@@ -457,11 +457,7 @@ fn check_user(
     action: &str,
     request: Request<()>,
 ) -> Result<Request<()>, Status> {
-    let name = request
-        .extensions()
-        .get()
-        .map(User::name)
-        .unwrap_or_default();
+    let name = request.extensions().get().map_or_default(User::name);
     if allowed.iter().any(|user| user == name) {
         return Ok(request);
     }

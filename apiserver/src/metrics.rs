@@ -103,7 +103,7 @@ impl MetricSources {
 
         let usages = limits::usage_of(self.max_clusters, peers);
         let samples = usages.iter().map(|entry| {
-            let peer = entry.peer.map(ToString::to_string).unwrap_or_default();
+            let peer = entry.peer.map_or_default(ToString::to_string);
             let labels = [("limit", entry.limit.to_owned()), ("peer", peer)];
             (labels, ConstGauge::new(entry.usage.ratio()))
         });

@@ -1,6 +1,5 @@
 //! Tests with real Kubernetes clusters. They keep a small machine busy, so `cargo xtask test --full` runs nothing
 //! beside them.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 #[path = "../suite/external_etcd/certificates.rs"]
 mod certificates;

@@ -1,5 +1,4 @@
 //! Tests that need more than one crate. They are one binary, because linking takes most of the build time.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod any_network;
 mod apply;

@@ -150,8 +150,7 @@ impl Prometheus {
         let answer = answer.unwrap()?;
         Ok(answer
             .split_once("\r\n\r\n")
-            .map(|(_, body)| body.to_owned())
-            .unwrap_or_default())
+            .map_or_default(|(_, body)| body.to_owned()))
     }
 
     /// Returns `data` of an answer of the API.

@@ -369,8 +369,7 @@ impl IpOwner {
     pub(crate) fn named_ports(&self) -> &[NamedPort] {
         self.details
             .as_ref()
-            .map(|details| &details.named_ports[..])
-            .unwrap_or_default()
+            .map_or_default(|details| &details.named_ports[..])
     }
 
     /// Returns the pod labels that are published at the request of other clusters. See
@@ -394,7 +393,7 @@ impl IpOwner {
         let PodDetails {
             named_ports,
             pod_labels,
-        } = self.details.map(Arc::unwrap_or_clone).unwrap_or_default();
+        } = self.details.map_or_default(Arc::unwrap_or_clone);
         IpIdentityPair {
             ip,
             host_ip: self.host,

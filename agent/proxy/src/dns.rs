@@ -331,9 +331,7 @@ impl State {
         let settings = settings.inspect_err(|error| {
             warn!(%error, "cannot read the policy rules, so they allow no traffic: use the same version for agent and proxy");
         });
-        let rules = settings
-            .map(|settings| self.rules.followed_by(settings))
-            .unwrap_or_default();
+        let rules = settings.map_or_default(|settings| self.rules.followed_by(settings));
 
         let old_rules = &self.rules.settings.rules;
         let new_rules = &rules.settings.rules;

@@ -301,7 +301,7 @@ pub(crate) fn printable_reason(error: &dyn Display) -> String {
 /// significant bits.
 fn rounded(duration: Duration) -> u32 {
     let micros = u32::try_from(duration.as_micros()).unwrap_or(u32::MAX);
-    let unit = 1 << (u32::BITS - micros.leading_zeros()).saturating_sub(5);
+    let unit = 1 << micros.bit_width().saturating_sub(5);
     micros.saturating_add(unit / 2) / unit * unit
 }
 

@@ -343,9 +343,7 @@ pub(crate) mod tests {
         });
         let pods = json!({"10.0.0.2": {"tag": 1, "ingress": 7, "egress": 0, "isAudited": false}});
         let rules = json!({"pods": pods, "ruleSets": {"7": set}, "identityBits": 16});
-        let rules = list
-            .map(|_| serde_json::from_value(rules).unwrap())
-            .unwrap_or_default();
+        let rules = list.map_or_default(|_| serde_json::from_value(rules).unwrap());
         Settings {
             rules,
             are_in_maps,

@@ -137,7 +137,7 @@ impl DatapathSettings {
 /// Returns the first address of an IP family, or `::` if there is none.
 fn address_of_family(addresses: &[IpAddr], has_family: fn(&IpAddr) -> bool) -> Address {
     let address = addresses.iter().copied().find(has_family);
-    address.map(Address::from).unwrap_or_default()
+    address.map_or_default(Address::from)
 }
 
 /// Returns the source addresses for masquerading on each uplink. The loader fills in the interface indices.
@@ -145,8 +145,8 @@ fn masquerade_addresses(uplinks: &Uplinks) -> [Uplink; MAX_UPLINKS] {
     let mut entries = [Uplink::NONE; MAX_UPLINKS];
 
     for (entry, uplink) in entries.iter_mut().zip(uplinks.iter()) {
-        entry.masquerade = uplink.ipv4.map(Address::from).unwrap_or_default();
-        entry.masquerade6 = uplink.ipv6.map(Address::from).unwrap_or_default();
+        entry.masquerade = uplink.ipv4.map_or_default(Address::from);
+        entry.masquerade6 = uplink.ipv6.map_or_default(Address::from);
     }
 
     entries

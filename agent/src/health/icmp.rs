@@ -120,9 +120,10 @@ impl Echo {
 
 /// The Internet checksum (RFC 1071) of an even number of bytes.
 fn checksum(packet: &[u8]) -> u16 {
-    let words = packet
-        .chunks_exact(2)
-        .map(|pair| u32::from(u16::from_be_bytes([pair[0], pair[1]])));
+    let (pairs, _) = packet.as_chunks();
+    let words = pairs
+        .iter()
+        .map(|pair| u32::from(u16::from_be_bytes(*pair)));
     let sum: u32 = words.sum();
     let folded = (sum & 0xffff) + (sum >> 16);
     !u16::try_from((folded & 0xffff) + (folded >> 16)).expect("two foldings leave 16 bits")

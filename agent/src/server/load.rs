@@ -340,10 +340,7 @@ impl Run {
             outcome: call.outcome.into(),
             http_status: call.status.into(),
             cluster: cluster.cloned().unwrap_or_default(),
-            backend: call
-                .backend
-                .map(|backend| backend.to_string())
-                .unwrap_or_default(),
+            backend: call.backend.map_or_default(|backend| backend.to_string()),
         }
     }
 }

@@ -242,8 +242,7 @@ impl Node for NodeService {
                 identity: identity.unwrap_or_default(),
                 network: record
                     .activation
-                    .map(|activation| activation.network)
-                    .unwrap_or_default(),
+                    .map_or_default(|activation| activation.network),
                 attachment: Some(node::Attachment {
                     container_id: record.attachment.container_id,
                     interface: record.attachment.interface,

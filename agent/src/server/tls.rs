@@ -20,9 +20,8 @@ pub(super) fn warn_about_names(files: &TlsFiles, node: &NodeRef) {
     };
 
     let alternative_names = certificate.subject_alternative_name().ok().flatten();
-    let alternative_names = alternative_names
-        .map(|names| &names.value.general_names[..])
-        .unwrap_or_default();
+    let alternative_names =
+        alternative_names.map_or_default(|names| &names.value.general_names[..]);
     if !names
         .iter()
         .all(|name| alternative_names.contains(&GeneralName::DNSName(name)))

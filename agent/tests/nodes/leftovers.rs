@@ -264,9 +264,7 @@ fn connections_continue_when_map_sizes_change() {
     let connection = PingPong::start(&world.host("a1p1"), &world.host("a1p2"), neighbour);
     connection.continues();
     let fill = |name: &str| {
-        let maps = report(&world, "a1")
-            .map(|report| report.datapath.maps)
-            .unwrap_or_default();
+        let maps = report(&world, "a1").map_or_default(|report| report.datapath.maps);
         maps.into_iter()
             .find(|map| map.name == name)
             .unwrap_or_default()

@@ -103,7 +103,7 @@ fn derive(
         neighbour: neighbour.clone(),
         send: link_key(current, newest, this_node, neighbour)?,
         receive: receive_keys(current),
-        receive_next: next.map(receive_keys).unwrap_or_default(),
+        receive_next: next.map_or_default(receive_keys),
     })
 }
 

@@ -192,9 +192,7 @@ fn endpoint(endpoint: Option<&Endpoint>, service: Option<&Service>, ip: &str, po
     };
 
     let identity = identity_suffix(endpoint.map_or(0, |endpoint| endpoint.identity));
-    let called_service = called_service
-        .map(|service| format!(" (service {service})"))
-        .unwrap_or_default();
+    let called_service = called_service.map_or_default(|service| format!(" (service {service})"));
     format!("{name_and_port}{identity}{called_service}")
 }
 

@@ -368,7 +368,7 @@ fn rank(edge: &Edge) -> impl Ord + '_ {
 pub fn latency_bound(micros: u32) -> u32 {
     let micros = micros.max(1);
     // Round up to 5 significant bits, which gives 16 histogram buckets per power of two.
-    let unit = 1 << (u32::BITS - micros.leading_zeros()).saturating_sub(5);
+    let unit = 1 << micros.bit_width().saturating_sub(5);
     micros.checked_next_multiple_of(unit).unwrap_or(u32::MAX)
 }
 

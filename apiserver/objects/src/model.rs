@@ -147,8 +147,7 @@ impl Objects {
         let mut labels = self
             .namespaces
             .get(namespace)
-            .map(|namespace| namespace.labels.clone())
-            .unwrap_or_default();
+            .map_or_default(|namespace| namespace.labels.clone());
         labels.insert(NAMESPACE_NAME_LABEL.to_owned(), namespace.to_string());
         labels
     }

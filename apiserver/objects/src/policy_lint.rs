@@ -108,9 +108,7 @@ impl Linter<'_> {
         }
 
         for warning in gaps::all_gaps(policy, warnings) {
-            let loss = gaps::loss(policy, &warning)
-                .map(|loss| format!(": {loss}"))
-                .unwrap_or_default();
+            let loss = gaps::loss(policy, &warning).map_or_default(|loss| format!(": {loss}"));
             self.add(
                 &warning.path,
                 &checks::POLICY_PARTS,

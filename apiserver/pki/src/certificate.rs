@@ -125,9 +125,7 @@ impl Certificate {
     pub(crate) fn covers(&self, hosts: &[String]) -> bool {
         let parsed = self.parsed();
         let names = parsed.subject_alternative_name().ok().flatten();
-        let names = names
-            .map(|names| names.value.general_names.as_slice())
-            .unwrap_or_default();
+        let names = names.map_or_default(|names| names.value.general_names.as_slice());
         let mut names: Vec<_> = names.iter().filter_map(host).collect();
         names.sort();
         names == hosts

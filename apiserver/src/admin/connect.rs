@@ -407,9 +407,7 @@ impl AdminContext {
             } else {
                 Vec::new()
             },
-            flow_relays: existing_peer
-                .map(|old_record| old_record.flow_relays.clone())
-                .unwrap_or_default(),
+            flow_relays: existing_peer.map_or_default(|old_record| old_record.flow_relays.clone()),
         };
 
         Ok(PlannedPeer {

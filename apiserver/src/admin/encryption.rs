@@ -132,7 +132,7 @@ impl AdminContext {
 
         let retired_by_node = keys_to_retire
             .into_iter()
-            .map(|(name, key)| (name.to_owned(), key.map(String::from).unwrap_or_default()));
+            .map(|(name, key)| (name.to_owned(), key.map_or_default(String::from)));
         Ok(RotateKeysResponse {
             retired: retired_by_node.collect(),
         })

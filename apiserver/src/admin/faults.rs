@@ -248,8 +248,7 @@ fn merge(active_faults: impl Iterator<Item = ActiveFault>) -> Vec<ActiveFault> {
         let id = fault
             .fault
             .as_ref()
-            .map(|fault| fault.id.clone())
-            .unwrap_or_default();
+            .map_or_default(|fault| fault.id.clone());
         let known = faults.entry(id).or_insert_with(|| fault.clone());
         known.remaining_millis = known.remaining_millis.max(fault.remaining_millis);
     }

@@ -159,11 +159,7 @@ impl AdminContext {
 }
 
 fn status(id: &ObjectName, invite: &Invite) -> InviteStatus {
-    let for_cluster = invite
-        .cluster
-        .as_ref()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+    let for_cluster = invite.cluster.as_ref().map_or_default(ToString::to_string);
     InviteStatus {
         id: id.to_string(),
         for_cluster,

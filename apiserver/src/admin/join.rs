@@ -283,8 +283,7 @@ impl Join for InvitedJoin {
         let peer_name = request
             .peer
             .as_ref()
-            .map(|peer| peer.name.as_str())
-            .unwrap_or_default();
+            .map_or_default(|peer| peer.name.as_str());
         if peer_name != guest.name.as_str() {
             return Err(Status::permission_denied(format!(
                 "the invite is used by cluster {}, and cannot connect {peer_name:?}",

@@ -138,14 +138,11 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
 
     let mut status = NodeStatus {
         name: node.name.to_string(),
-        address: internal_ip
-            .map(|address| address.ip.to_string())
-            .unwrap_or_default(),
+        address: internal_ip.map_or_default(|address| address.ip.to_string()),
         pod_cidr: node
             .pod_cidrs()
             .next()
-            .map(|cidr| cidr.to_string())
-            .unwrap_or_default(),
+            .map_or_default(|cidr| cidr.to_string()),
         reporting: is_reporting,
         endpoints: report.datapath.endpoints,
         aborted_connections: report.aborted_connections,
@@ -153,8 +150,7 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
         wireguard: report
             .encryption
             .device
-            .map(|kind| kind.name().to_owned())
-            .unwrap_or_default(),
+            .map_or_default(|kind| kind.name().to_owned()),
         public_key: node.wireguard_public_key.clone(),
         key_waits_for: report.encryption.key_waits_for.clone(),
         edge: edge::status(&report.edge),
@@ -188,10 +184,7 @@ fn paths(report: &NodeReport) -> Vec<Path> {
             reachable: path.reachable,
             round_trip_micros: path.round_trip_micros,
             loss_percent: path.loss_percent.into(),
-            fault: path
-                .fault
-                .map(|fault| fault.name().to_owned())
-                .unwrap_or_default(),
+            fault: path.fault.map_or_default(|fault| fault.name().to_owned()),
         })
     });
     paths.collect()
@@ -234,8 +227,7 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
     });
     let round_trip = state
         .round_trip
-        .map(|round_trip| round_trip.as_micros())
-        .unwrap_or_default();
+        .map_or_default(|round_trip| round_trip.as_micros());
 
     PeerStatus {
         name: name.to_string(),
@@ -361,9 +353,7 @@ fn service_status(
             .map(ToString::to_string)
             .collect(),
         shared: service.global && service.shared,
-        only_node: only_node(local_backends)
-            .map(ToString::to_string)
-            .unwrap_or_default(),
+        only_node: only_node(local_backends).map_or_default(ToString::to_string),
         order: service
             .balance
             .failover

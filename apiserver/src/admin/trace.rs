@@ -168,11 +168,7 @@ fn state(pod: &landbridge_objects::Pod) -> Pod {
         Some(_) => "",
     };
     Pod {
-        node: pod
-            .node
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default(),
+        node: pod.node.as_ref().map_or_default(ToString::to_string),
         host_network: pod.host_network,
         problem: problem.to_owned(),
     }

@@ -621,8 +621,7 @@ fn exported(
             for_zones: local
                 .hints
                 .as_ref()
-                .map(|hints| hints.zones.clone())
-                .unwrap_or_default(),
+                .map_or_default(|hints| hints.zones.clone()),
         }),
     })
 }

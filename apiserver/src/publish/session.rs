@@ -211,9 +211,7 @@ impl<'a> Session<'a> {
             problems
         );
         let heartbeat = heartbeat?;
-        let mut shared_problems = problems?
-            .map(|record| record.value.to_vec())
-            .unwrap_or_default();
+        let mut shared_problems = problems?.map_or_default(|record| record.value.to_vec());
 
         // Remember the names of the objects that are already in the store, to detect whether the
         // first reconciliation would delete suspiciously many. The full records are no longer

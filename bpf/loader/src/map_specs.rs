@@ -155,10 +155,7 @@ const STEPS_LEN: u32 = Step::ALL.len() as u32;
 
 /// Returns the number of possible CPUs, or 1 if the number cannot be read.
 fn cpus() -> u32 {
-    aya::util::nr_cpus()
-        .ok()
-        .and_then(|cpus| u32::try_from(cpus).ok())
-        .unwrap_or(1)
+    aya::util::nr_cpus().map_or(1, u32::from)
 }
 
 /// The number of free entries that each CPU reserves at a time in an LRU map (`LOCAL_FREE_TARGET`

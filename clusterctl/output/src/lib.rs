@@ -238,9 +238,7 @@ fn has_unicode() -> bool {
         .into_iter()
         .filter_map(env::var_os)
         .find(|value| !value.is_empty());
-    let locale = locale_variable
-        .map(|value| value.to_string_lossy().to_lowercase())
-        .unwrap_or_default();
+    let locale = locale_variable.map_or_default(|value| value.to_string_lossy().to_lowercase());
     locale.contains("utf-8") || locale.contains("utf8")
 }
 

@@ -338,8 +338,7 @@ impl Contexts {
             .demo()
             .ok()
             .flatten()
-            .map(|(_, config)| config.clusters)
-            .unwrap_or_default();
+            .map_or_default(|(_, config)| config.clusters);
         let mut sockets = demo
             .iter()
             .filter_map(|entry| entry.admin.as_ref()?.strip_prefix("unix://"));

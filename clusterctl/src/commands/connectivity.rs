@@ -357,8 +357,7 @@ fn summarize_kind(kind: Kind, kind_outcomes: &[&Outcome]) -> Vec<String> {
         } = check;
         let target = probe
             .as_ref()
-            .map(|probe| format!(" ({})", probe.target()))
-            .unwrap_or_default();
+            .map_or_default(|probe| format!(" ({})", probe.target()));
         lines.push(escaped(&format!("      {from} to {to}{target}: {error}")));
     }
     if !failures.is_empty() {

@@ -636,8 +636,7 @@ impl Target {
         let service = self
             .service
             .as_ref()
-            .map(|service| format!(" --service {service}"))
-            .unwrap_or_default();
+            .map_or_default(|service| format!(" --service {service}"));
 
         if part.node.is_some() || other_clusters.is_empty() {
             return "nodes that do not respond get no new connections anyway".to_owned();

@@ -234,8 +234,7 @@ async fn datapath_of(context: &ClusterContext, timeout: Duration) -> Vec<ReportF
     };
     let nodes = in_time(name, timeout, status)
         .await
-        .map(|status| status.into_inner().nodes)
-        .unwrap_or_default();
+        .map_or_default(|status| status.into_inner().nodes);
     for node in nodes.iter().filter(|node| node.reporting).take(NODES) {
         for (map, file) in [
             (Map::Services, "services"),

@@ -247,7 +247,8 @@ impl Weight {
         } = WeightUpdate::send(&members, &request).await;
         mesh.unreachable.extend(errors);
         if updated_clusters.is_empty() {
-            report_unchanged(&mesh);
+            // The command has failed, whichever clusters are reported.
+            let _ = report_unchanged(&mesh);
             return Ok(ExitCode::FAILURE);
         }
 
@@ -330,9 +331,9 @@ impl Weight {
                 "{mark} {clients} use the weights of the Service {service} again"
             ))?;
         } else {
-            let within = time_until(complete_millis)
-                .map(|time_left| format!(", within {}", humantime::format_duration(time_left)))
-                .unwrap_or_default();
+            let within = time_until(complete_millis).map_or_default(|time_left| {
+                format!(", within {}", humantime::format_duration(time_left))
+            });
             let weights = self
                 .weights
                 .iter()

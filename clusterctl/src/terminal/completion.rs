@@ -102,8 +102,7 @@ pub(crate) fn answer_kubectl(command: &mut Command) -> anyhow::Result<bool> {
     for candidate in complete(command, args, last_index, folder.as_deref())? {
         let help = candidate
             .get_help()
-            .map(|help| format!("\t{help}"))
-            .unwrap_or_default();
+            .map_or_default(|help| format!("\t{help}"));
         print_line(format_args!("{}{help}", candidate.get_value().display()))?;
     }
     print_line(NO_FILES)?;

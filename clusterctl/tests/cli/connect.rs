@@ -169,8 +169,7 @@ impl Clusters {
         assert!(peers.is_array(), "{report}");
         let folder = self.data(cluster).join("peers");
         let mut files: Vec<PathBuf> = fs::read_dir(folder)
-            .map(|entries| entries.map(|entry| entry.unwrap().path()).collect())
-            .unwrap_or_default();
+            .map_or_default(|entries| entries.map(|entry| entry.unwrap().path()).collect());
         files.sort();
         (peers, files)
     }

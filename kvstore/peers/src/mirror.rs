@@ -538,10 +538,7 @@ impl Mirror {
 
         // If the record changes a node's IPs, revalidate the affected services, because a backend
         // outside the peer's pod CIDRs is accepted only at one of its node IPs.
-        let old_node_ips = old_record
-            .as_ref()
-            .map(Record::node_addresses)
-            .unwrap_or_default();
+        let old_node_ips = old_record.as_ref().map_or_default(Record::node_addresses);
         let service_writes = self.replace_node(&old_node_ips, &new_node_ips);
         write.into_iter().chain(service_writes).collect()
     }

@@ -125,9 +125,7 @@ impl Figures {
 impl Case {
     fn name(self) -> String {
         let value = self.to_possible_value();
-        value
-            .map(|value| value.get_name().to_owned())
-            .unwrap_or_default()
+        value.map_or_default(|value| value.get_name().to_owned())
     }
 
     /// The name of the case's table in `RESULTS.md`.

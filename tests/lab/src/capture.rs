@@ -167,9 +167,6 @@ fn record_header(time: std::time::Duration, len: usize) -> [u8; 16] {
         .to_le_bytes();
     let fields = [seconds, time.subsec_nanos().to_le_bytes(), len, len];
     let mut header = [0; 16];
-    header
-        .chunks_exact_mut(4)
-        .zip(fields)
-        .for_each(|(place, field)| place.copy_from_slice(&field));
+    header.copy_from_slice(fields.as_flattened());
     header
 }

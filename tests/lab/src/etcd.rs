@@ -195,8 +195,7 @@ impl Etcd {
     pub fn start_cluster_on(nodes: &[Host], flags: &[&str]) -> Result<Vec<Self>, LabError> {
         let url = |scheme, node: &Host, port| {
             node.address()
-                .map(|address| format!("{scheme}://{}", SocketAddr::new(address, port)))
-                .unwrap_or_default()
+                .map_or_default(|address| format!("{scheme}://{}", SocketAddr::new(address, port)))
         };
         let all: Vec<_> = nodes
             .iter()

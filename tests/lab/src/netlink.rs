@@ -189,9 +189,7 @@ impl Netlink {
             .try_next()
             .await
             .map_err(failed(|| format!("read the state of {name}")))?;
-        Ok(message
-            .map(|message| message.attributes)
-            .unwrap_or_default())
+        Ok(message.map_or_default(|message| message.attributes))
     }
 
     pub(crate) async fn add_address(

@@ -80,9 +80,7 @@ impl Process {
 
     /// The output until now. Replaces bytes that are not UTF-8.
     pub fn log(&self) -> String {
-        fs::read(&self.log)
-            .map(|bytes| String::from_utf8_lossy(&bytes).into_owned())
-            .unwrap_or_default()
+        fs::read(&self.log).map_or_default(|bytes| String::from_utf8_lossy(&bytes).into_owned())
     }
 
     /// Pauses the program (SIGSTOP).

@@ -254,8 +254,9 @@ fn upgrade(clusters: &TwoClusters) -> Result<()> {
     let requests = load.requests()?;
     println!("while Cilium restarted: {requests}");
     let by_time: Vec<_> = requests.iter().collect();
-    let uses_cilium = by_time
-        .chunks_exact(SETTLED)
+    let (periods, _) = by_time.as_chunks::<SETTLED>();
+    let uses_cilium = periods
+        .iter()
         .all(|some| some.iter().any(|request| request.cluster() == Some("b")));
     ensure!(
         requests.failed() == 0 && uses_cilium,

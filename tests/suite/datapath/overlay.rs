@@ -61,9 +61,10 @@ fn pods_of_two_nodes_talk_through_the_tunnel_with_their_identities() {
     assert!(!headers.is_empty());
     for header in headers {
         assert_eq!(header[8], 63, "time to live");
-        let sum: u32 = header
-            .chunks_exact(2)
-            .map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])))
+        let (words, _) = header.as_chunks();
+        let sum: u32 = words
+            .iter()
+            .map(|word| u32::from(u16::from_be_bytes(*word)))
             .sum();
         assert_eq!(
             (sum & 0xffff) + (sum >> 16),
@@ -320,9 +321,10 @@ fn vxlan(vni: u32, source: Ipv4Addr, destination: Ipv4Addr, port: u16) -> Vec<u8
     let mut header = vec![0x45, 0, 0, 28, 0, 0, 0, 0, 64, 17, 0, 0];
     header.extend(source.octets());
     header.extend(destination.octets());
-    let sum: u32 = header
-        .chunks_exact(2)
-        .map(|word| u32::from(u16::from_be_bytes([word[0], word[1]])))
+    let (words, _) = header.as_chunks();
+    let sum: u32 = words
+        .iter()
+        .map(|word| u32::from(u16::from_be_bytes(*word)))
         .sum();
     let sum = !u16::try_from((sum & 0xffff) + (sum >> 16)).unwrap();
     header[10..12].copy_from_slice(&sum.to_be_bytes());

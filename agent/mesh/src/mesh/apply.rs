@@ -561,18 +561,15 @@ impl Mesh {
                 .nodes()
                 .get(node)
                 .and_then(NodeRecord::node)
-                .map(|node| node.claims().collect())
-                .unwrap_or_default(),
-            (RecordName::Service(service), Some(Peer { records, .. })) => records
-                .services()
-                .get(service)
-                .map(|service| {
+                .map_or_default(|node| node.claims().collect()),
+            (RecordName::Service(service), Some(Peer { records, .. })) => {
+                records.services().get(service).map_or_default(|service| {
                     service
                         .backends()
                         .map(|(ip, _)| IpOrPrefix::address(*ip))
                         .collect()
                 })
-                .unwrap_or_default(),
+            }
             _ => Vec::new(),
         }
     }

@@ -92,12 +92,7 @@ impl Mesh {
                 .find(|ip| ip.is_ipv4() == is_ipv4)
                 .filter(|ip| self.observed.node_addresses.contains(ip))
         };
-        [true, false].map(|is_ipv4| {
-            usable_ip(is_ipv4)
-                .copied()
-                .map(Address::from)
-                .unwrap_or_default()
-        })
+        [true, false].map(|is_ipv4| usable_ip(is_ipv4).copied().map_or_default(Address::from))
     }
 
     /// Returns the probes with which a node in tunnel mode tests whether the network permits direct

@@ -218,8 +218,7 @@ impl Peer<'_> {
             (PolicyPeer::Entity(Entity::Cluster), Some(labels)) => {
                 let cluster = labels
                     .get(CLUSTER_LABEL)
-                    .map(|label| label.value())
-                    .unwrap_or_default();
+                    .map_or_default(|label| label.value());
                 vec![Difference {
                     weight: CLUSTER_WEIGHT,
                     text: format!("{role} is in cluster {cluster}"),

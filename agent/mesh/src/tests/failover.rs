@@ -215,8 +215,7 @@ fn a_report_says_why_connections_go_elsewhere() {
         mesh.desired();
         mesh.failovers()
             .get(&named("shop/cart"))
-            .map(|report| report.reason.clone())
-            .unwrap_or_default()
+            .map_or_default(|report| report.reason.clone())
     };
     let of = |min_healthy, ready| {
         reason(&mut mesh_with(&service(

@@ -373,8 +373,7 @@ impl NodeState<'_> {
             labels: names::labels(self.mesh, identity),
             name,
             tunnel_endpoint: tunnel_endpoint
-                .map(|underlay| IpAddr::from(underlay).to_string())
-                .unwrap_or_default(),
+                .map_or_default(|underlay| IpAddr::from(underlay).to_string()),
         })
     }
 

@@ -389,13 +389,11 @@ pub(crate) const fn tcp_flags(flags: u8) -> TcpFlags {
 
 fn ip(flow: &Flow) -> Ip {
     let address = |endpoint: Option<&FlowEndpoint>| {
-        endpoint
-            .map(|endpoint| endpoint.address.to_string())
-            .unwrap_or_default()
+        endpoint.map_or_default(|endpoint| endpoint.address.to_string())
     };
     let real_address = |endpoint: Option<&FlowEndpoint>| {
         let real = endpoint.and_then(|endpoint| endpoint.real_address.as_deref());
-        real.map(ToString::to_string).unwrap_or_default()
+        real.map_or_default(ToString::to_string)
     };
 
     Ip {
@@ -466,9 +464,9 @@ fn endpoint(endpoint: &FlowEndpoint) -> flow::Endpoint {
         id: 0,
         workloads: workloads.into_iter().collect(),
         identity: endpoint.identity,
-        namespace: pod.map(|pod| pod.namespace.to_string()).unwrap_or_default(),
+        namespace: pod.map_or_default(|pod| pod.namespace.to_string()),
         labels: labels.collect(),
-        pod_name: pod.map(|pod| pod.name.to_string()).unwrap_or_default(),
+        pod_name: pod.map_or_default(|pod| pod.name.to_string()),
         cluster_name: cluster(endpoint).unwrap_or_default().to_owned(),
     }
 }

@@ -143,7 +143,7 @@ fn outcome_labels(outcome: &Outcome) -> Labels {
             ("status", status.to_string()),
             (
                 "grpc_status",
-                grpc_status.map(|code| code.to_string()).unwrap_or_default(),
+                grpc_status.map_or_default(|code| code.to_string()),
             ),
         ],
         Outcome::Kafka { error_code, .. } => vec![("error_code", error_code.to_string())],

@@ -148,13 +148,8 @@ fn next_hop(hop: &NextHop) -> api::NextHop {
     let (service, port) = hop
         .backend
         .as_ref()
-        .map(|backend| (backend.service.to_string(), backend.port.into()))
-        .unwrap_or_default();
-    let gateway = hop
-        .gateway
-        .as_ref()
-        .map(ToString::to_string)
-        .unwrap_or_default();
+        .map_or_default(|backend| (backend.service.to_string(), backend.port.into()));
+    let gateway = hop.gateway.as_ref().map_or_default(ToString::to_string);
     api::NextHop {
         step: Some(step(&hop.step)),
         gateway,
@@ -205,10 +200,8 @@ fn way(way: &Way) -> api::Way {
 
     api::Way {
         receiver,
-        cluster: node
-            .map(|node| node.cluster.to_string())
-            .unwrap_or_default(),
-        node: node.map(|node| node.node.to_string()).unwrap_or_default(),
+        cluster: node.map_or_default(|node| node.cluster.to_string()),
+        node: node.map_or_default(|node| node.node.to_string()),
         address: text(destination),
         port: port.into(),
         steps: way.steps.iter().map(step).collect(),
@@ -224,8 +217,7 @@ pub(super) fn step(step: &Step) -> api::Step {
         drop_reason: obstacle.reason.map_or(0, |reason| reason.0.into()),
         drop_reason_name: obstacle
             .reason
-            .map(|reason| reason.name().to_owned())
-            .unwrap_or_default(),
+            .map_or_default(|reason| reason.name().to_owned()),
         policies: obstacle.policies.iter().map(ToString::to_string).collect(),
         nearest: obstacle.nearest.as_ref().map(
             |NearestRule {
@@ -244,8 +236,7 @@ pub(super) fn step(step: &Step) -> api::Step {
         policy: obstacle
             .missing_rule
             .as_ref()
-            .map(|rule| manifest(rule).to_string())
-            .unwrap_or_default(),
+            .map_or_default(|rule| manifest(rule).to_string()),
     });
 
     api::Step {

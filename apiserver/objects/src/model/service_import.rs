@@ -215,9 +215,7 @@ impl ServiceImport {
         }
         service.name = name.import_name()?;
         // Policies select services by label, so only trust the labels of this cluster's own export.
-        service.labels = export
-            .map(|export| export.labels.clone())
-            .unwrap_or_default();
+        service.labels = export.map_or_default(|export| export.labels.clone());
         service.export = export.cloned().map(Box::new);
         service.cluster_ips = self.cluster_ips(objects, &service.name);
         Some(service)

@@ -204,8 +204,7 @@ fn ports(rule: &Value, gap: &[&str]) -> String {
         .map(|(port, _)| {
             let protocol = port["protocol"]
                 .as_str()
-                .map(|protocol| format!("/{protocol}"))
-                .unwrap_or_default();
+                .map_or_default(|protocol| format!("/{protocol}"));
             let number = text(&port["port"]);
             format!(
                 "{number}{protocol}{}",
@@ -254,8 +253,7 @@ fn selected(noun: &str, selector: &Value, mut namespace: Option<&str>) -> String
     let place = selected_namespace
         .as_deref()
         .or(namespace)
-        .map(|name| format!(" in namespace {name}"))
-        .unwrap_or_default();
+        .map_or_default(|name| format!(" in namespace {name}"));
     if conditions.is_empty() {
         format!("all {noun}{place}")
     } else {

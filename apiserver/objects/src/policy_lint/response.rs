@@ -83,7 +83,7 @@ fn unreadable_finding(part: &UnreadableManifest) -> Finding {
     let (line, column) = line_and_column(*position);
     Finding {
         code: checks::POLICY_READABLE.code.to_owned(),
-        policy: id.as_ref().map(ToString::to_string).unwrap_or_default(),
+        policy: id.as_ref().map_or_default(ToString::to_string),
         field: String::new(),
         file: file.clone(),
         line,

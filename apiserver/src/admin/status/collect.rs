@@ -51,8 +51,7 @@ impl AdminContext {
         let peer_snapshot = |(name, record): (&ClusterName, &Peer)| {
             let state = states
                 .get(name)
-                .map(|state| state.borrow().clone())
-                .unwrap_or_default();
+                .map_or_default(|state| state.borrow().clone());
             let reader = readers.records.get(name);
             let reads_flows = reader.is_some_and(|reader| reader.reads_flows);
             (

@@ -35,7 +35,7 @@ pub(super) fn paths(paths: &ForwardedPaths) -> admin::ForwardedPaths {
 }
 
 fn name_or_empty(cluster: Option<&ClusterName>) -> String {
-    cluster.map(ToString::to_string).unwrap_or_default()
+    cluster.map_or_default(ToString::to_string)
 }
 
 /// Returns what each node reports about its forwarded paths to `peer`.

@@ -38,10 +38,7 @@ impl Access {
             return Ok(Client::Own);
         };
 
-        let name = request
-            .get()
-            .map(mutual_tls::User::name)
-            .unwrap_or_default();
+        let name = request.get().map_or_default(mutual_tls::User::name);
         match User::parse(cluster, name) {
             Ok(User::Hubble | User::Admin) => Ok(Client::Own),
             Ok(User::Remote(peer)) if reads_flows(readers, &peer) => Ok(Client::Peer(peer)),

@@ -198,9 +198,7 @@ impl RelayService {
         Node {
             name,
             version: status.version,
-            address: address
-                .map(|address| address.to_string())
-                .unwrap_or_default(),
+            address: address.map_or_default(|address| address.to_string()),
             state: state.into(),
             tls,
             uptime_ns: status.uptime_ns,

@@ -94,7 +94,7 @@ impl KubernetesObjects {
         previous_name: Option<&ClusterName>,
         has_replicas: bool,
     ) -> anyhow::Result<()> {
-        let cluster = ca.get(CLUSTER).map(Vec::as_slice).unwrap_or_default();
+        let cluster = ca.get(CLUSTER).map_or_default(Vec::as_slice);
         self.reconcile_names(ca, data_dir, origin, previous_name)?;
 
         // Adopt the CA in the Secret if it is the successor of the local CA.
@@ -178,7 +178,7 @@ impl KubernetesObjects {
     }
 
     fn identity_in(&self, ca: &Entries) -> anyhow::Result<ClusterIdentity> {
-        let copy = ca.get(CLUSTER).map(Vec::as_slice).unwrap_or_default();
+        let copy = ca.get(CLUSTER).map_or_default(Vec::as_slice);
         ClusterIdentity::from_copy(&self.ca_secret_name(), copy)
     }
 

@@ -216,7 +216,7 @@ fn export_conditions(
         ];
     }
 
-    let conflicts = import.map(ServiceImport::conflicts).unwrap_or_default();
+    let conflicts = import.map_or_default(ServiceImport::conflicts);
     let (reasons, messages): (Vec<_>, Vec<_>) = conflicts
         .into_iter()
         .map(|conflict| (conflict.reason, conflict.message))

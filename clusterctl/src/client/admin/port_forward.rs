@@ -128,7 +128,7 @@ impl ApiserverPod {
             .unwrap_or_default();
 
         let mut roots = RootCertStore::empty();
-        let certificates = data.get("ca.crt").map(String::as_bytes).unwrap_or_default();
+        let certificates = data.get("ca.crt").map_or_default(String::as_bytes);
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(certificates).flatten());
         ensure!(
             !roots.is_empty(),

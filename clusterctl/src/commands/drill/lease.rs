@@ -238,8 +238,7 @@ impl Lease {
         let id = active
             .fault
             .as_ref()
-            .map(|fault| escaped(&fault.id))
-            .unwrap_or_default();
+            .map_or_default(|fault| escaped(&fault.id));
         let time_left = humantime::format_duration(Duration::from_secs(
             u64::from(active.remaining_millis).div_ceil(1000),
         ));

@@ -43,8 +43,7 @@ fn charts(report: &Report) -> [Chart; 3] {
         .measurement
         .phases
         .last()
-        .map(|phase| phase.end_millis)
-        .unwrap_or_default();
+        .map_or_default(|phase| phase.end_millis);
     let chart = |title, unit, series| Chart {
         title,
         unit,

@@ -293,7 +293,7 @@ pub(super) fn latency_of(report: &Report, name: PhaseName) -> Latency {
         .phases
         .iter()
         .find(|phase| phase.name == name);
-    phase.map(|phase| phase.summary.latency).unwrap_or_default()
+    phase.map_or_default(|phase| phase.summary.latency)
 }
 
 #[cfg(test)]

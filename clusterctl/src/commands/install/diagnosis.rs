@@ -158,7 +158,7 @@ impl<'a> Diagnosis<'a> {
         let warnings = events
             .list(&ListParams::default().fields("type=Warning"))
             .await;
-        let mut warnings = warnings.map(|list| list.items).unwrap_or_default();
+        let mut warnings = warnings.map_or_default(|list| list.items);
         warnings.retain(|event| time_of(event) >= Some(self.oldest_event));
         warnings.sort_by_key(time_of);
 

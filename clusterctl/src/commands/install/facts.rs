@@ -345,10 +345,7 @@ pub(super) async fn installation(
         return Ok(None);
     };
 
-    let values = data
-        .get(VALUES_ENTRY)
-        .map(String::as_str)
-        .unwrap_or_default();
+    let values = data.get(VALUES_ENTRY).map_or_default(String::as_str);
     let context = || {
         format!("ConfigMap {namespace}/{VALUES} is damaged: delete it, and install with all values")
     };
@@ -506,7 +503,7 @@ async fn pod_cidrs(client: &Client) -> anyhow::Result<Vec<String>> {
     let mut flags =
         containers.flat_map(|container| container.command.iter().chain(&container.args).flatten());
     let cidrs = flags.find_map(|flag| flag.strip_prefix("--cluster-cidr="));
-    Ok(cidrs.map(split_cidrs).unwrap_or_default())
+    Ok(cidrs.map_or_default(split_cidrs))
 }
 
 /// Finds the loopback address at which each node reaches the Kubernetes API, if there is one.

@@ -173,11 +173,7 @@ impl Cluster {
     /// Lists the pods of one node or of all nodes, except for the pods of the connectivity checks.
     async fn pods(&self, node: Option<&str>) -> anyhow::Result<Vec<Pod>> {
         let params = ListParams::default().labels(&format!("!{}", check::LABEL));
-        let params = params.fields(
-            &node
-                .map(|node| format!("spec.nodeName={node}"))
-                .unwrap_or_default(),
-        );
+        let params = params.fields(&node.map_or_default(|node| format!("spec.nodeName={node}")));
         Ok(Api::all(self.client.clone())
             .list(&params)
             .await

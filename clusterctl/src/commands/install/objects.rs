@@ -42,12 +42,10 @@ pub(super) fn describe(object: &DynamicObject) -> String {
     let kind = object
         .types
         .as_ref()
-        .map(|types| types.kind.as_str())
-        .unwrap_or_default();
+        .map_or_default(|types| types.kind.as_str());
     let namespace = object
         .namespace()
-        .map(|namespace| namespace + "/")
-        .unwrap_or_default();
+        .map_or_default(|namespace| namespace + "/");
     format!("{kind} {namespace}{}", object.name_any())
 }
 

@@ -214,8 +214,7 @@ pub(super) fn new_problems(facts: &Facts, values: &Values) -> Vec<String> {
     // that the conflict with that CNI counts as an existing problem.
     let without_migration = serde_json::json!({"migration": {"enabled": false}});
     let known_problems = Values::new(&[facts.installed_layer(), without_migration])
-        .map(|installed| problems(facts, &installed))
-        .unwrap_or_default();
+        .map_or_default(|installed| problems(facts, &installed));
     let mut new_problems = problems(facts, values);
     new_problems.retain(|problem| !known_problems.contains(problem));
 

@@ -77,7 +77,7 @@ impl IpIdentityPair {
         go_json::encode(&Wire {
             ip: Zero(print_address(self.ip.covered().network())),
             mask,
-            host_ip: Zero(self.host_ip.map(print_address).unwrap_or_default()),
+            host_ip: Zero(self.host_ip.map_or_default(print_address)),
             id: Zero(self.identity.0),
             key: Zero(self.encryption_key),
             metadata: Zero(self.metadata.clone()),

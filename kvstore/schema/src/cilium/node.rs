@@ -371,7 +371,5 @@ fn invalid_address(field: &'static str, text: &str) -> Rejection {
 
 /// Formats an optional address. `None` becomes the empty string.
 fn address_text(address: Option<impl Into<IpAddr>>) -> String {
-    address
-        .map(|address| print_address(address.into()))
-        .unwrap_or_default()
+    address.map_or_default(|address| print_address(address.into()))
 }

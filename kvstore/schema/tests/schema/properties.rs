@@ -147,7 +147,7 @@ fn any_node() -> impl Strategy<Value = Node> {
                 ipv4_pod_cidrs: ranges.0,
                 ipv6_pod_cidrs: ranges.1,
                 ipv4_health: ipv4.map(Into::into),
-                ipv6_health: Some(ipv6.network()).filter(|_| ipv4.is_none()),
+                ipv6_health: ipv4.is_none().then_some(ipv6.network()),
                 ipv4_ingress: ipv4.map(|bits| (!bits).into()),
                 ipv6_ingress: Some(ipv6.network()),
                 encryption_key,

@@ -88,11 +88,7 @@ impl KeyValueMessage {
     }
 
     fn fields(&self) -> Fields<'_> {
-        let fields = self
-            .record
-            .as_ref()
-            .map(KeyValue::fields)
-            .unwrap_or_default();
+        let fields = self.record.as_ref().map_or_default(KeyValue::fields);
         if self.without_value {
             Fields {
                 value: &[],

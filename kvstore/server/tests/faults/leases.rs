@@ -73,7 +73,7 @@ impl Keeper {
     /// Keeps a lease alive until `stop`. Creates a new one when it ends.
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let keeping = async {
-            for number in 0.. {
+            for number in 0..usize::MAX {
                 self.keep(number).await;
                 self.current.0.store(0, Ordering::SeqCst);
             }

@@ -90,9 +90,8 @@ fn set(
         if is_empty {
             return Ok(());
         }
-        let suggestion = nearest(name)
-            .map(|flag| format!(": did you mean {}?", flag.name))
-            .unwrap_or_default();
+        let suggestion =
+            nearest(name).map_or_default(|flag| format!(": did you mean {}?", flag.name));
         return Err(file_error(format!("unknown setting {name}{suggestion}")));
     };
 

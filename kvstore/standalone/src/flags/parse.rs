@@ -25,7 +25,7 @@ pub(crate) enum Invocation {
 /// match etcd's wherever etcd has the same error.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum UsageError {
-    #[error("flag provided but not defined: -{flag}{}", meant.map(|meant| format!(": did you mean --{meant}?")).unwrap_or_default())]
+    #[error("flag provided but not defined: -{flag}{}", meant.map_or_default(|meant| format!(": did you mean --{meant}?")))]
     Unknown {
         flag: String,
         meant: Option<&'static str>,

@@ -34,7 +34,7 @@ struct Row {
 impl Row {
     fn of(host: &Host, pods: &Pods) -> Self {
         let pod = pods.iter().find(|(_, pod)| pod.host == host.name());
-        let own = || host.addresses().map(Vec::from).unwrap_or_default();
+        let own = || host.addresses().map_or_default(Vec::from);
         Self {
             name: host.name().to_owned(),
             role: host.role(),

@@ -173,7 +173,7 @@ impl Fault {
     pub(super) fn description(self) -> String {
         let value = self.to_possible_value();
         let help = value.as_ref().and_then(|value| value.get_help());
-        help.map(ToString::to_string).unwrap_or_default()
+        help.map_or_default(ToString::to_string)
     }
 
     /// Whether a kind of client runs during this fault.

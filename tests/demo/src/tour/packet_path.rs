@@ -104,7 +104,7 @@ pub(super) fn show(mesh: &Mesh) -> anyhow::Result<()> {
             node,
             WIREGUARD,
             (seen.source, seen.destination),
-            &seen.tunnel.map(note).unwrap_or_default(),
+            &seen.tunnel.map_or_default(note),
         )
     };
     show(pod, ETHERNET, (request.source, service), "")?;

@@ -78,7 +78,7 @@ impl RunningPod {
                 .as_mut()
                 .is_none_or(|process| process.wait(POLL_INTERVAL).is_ok());
             if ended || Instant::now() >= deadline {
-                let log = self.process.as_ref().map(Process::log).unwrap_or_default();
+                let log = self.process.as_ref().map_or_default(Process::log);
                 return Err(DeploymentError::Failed {
                     program: format!("the program of pod {}", self.name),
                     output: last_lines(&log),

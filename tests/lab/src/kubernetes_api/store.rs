@@ -139,8 +139,7 @@ impl Store {
 
     pub(super) fn objects(&self, resource: &str) -> Vec<Bytes> {
         self.resource(resource)
-            .map(|found| found.objects.values().cloned().collect())
-            .unwrap_or_default()
+            .map_or_default(|found| found.objects.values().cloned().collect())
     }
 
     pub(super) fn watches(&self, resource: &str) -> usize {

@@ -142,8 +142,7 @@ impl Evaluation<'_> {
             .seen
             .server_name
             .as_ref()
-            .map(|name| self.version.policies.matching_selectors(self.set, name))
-            .unwrap_or_default();
+            .map_or_default(|name| self.version.policies.matching_selectors(self.set, name));
         let allowed = proxied
             .find(&self.lookup, &selectors, self.identity_bits)
             .filter(|allowed| !allowed.everything)?;

@@ -396,7 +396,8 @@ async fn a_backend_that_requires_a_client_certificate_shows_the_reason() {
     let ca = rcgen::generate_simple_self_signed([]).unwrap();
     let mut roots = RootCertStore::empty();
     roots.add(ca.cert.der().clone()).unwrap();
-    let verifier = WebPkiClientVerifier::builder(Arc::new(roots))
+    let provider = Arc::new(landbridge_tls::provider());
+    let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider)
         .build()
         .unwrap();
 

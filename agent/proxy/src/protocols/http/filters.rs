@@ -77,8 +77,7 @@ pub(super) fn is_in_loop(headers: &HeaderMap) -> bool {
 /// Appends the client IP to `X-Forwarded-For`, and overwrites `X-Forwarded-Proto`.
 pub(super) fn add_forwarded(headers: &mut HeaderMap, client: IpAddr, is_secure: bool) {
     let mut clients = joined(headers, FORWARDED_FOR.as_str(), b",")
-        .map(|earlier| [&earlier, &b","[..]].concat())
-        .unwrap_or_default();
+        .map_or_default(|earlier| [&earlier, &b","[..]].concat());
     clients.extend(client.to_string().bytes());
     if let Ok(clients) = HeaderValue::try_from(clients) {
         headers.insert(FORWARDED_FOR, clients);

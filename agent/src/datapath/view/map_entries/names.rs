@@ -131,8 +131,7 @@ fn pods(mesh: &Mesh, number: u32) -> String {
     let value = |key| {
         labels
             .get(key)
-            .map(|label| label.value().to_owned())
-            .unwrap_or_default()
+            .map_or_default(|label| label.value().to_owned())
     };
 
     // Show only the pod's own labels, not those derived from its namespace or service account.

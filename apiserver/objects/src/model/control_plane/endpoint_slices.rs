@@ -41,8 +41,7 @@ pub(super) fn generate(objects: &Objects) -> Vec<EndpointSlice> {
             objects
                 .endpoints
                 .get(&service.name)
-                .map(|endpoints| endpoints.subsets.clone())
-                .unwrap_or_default()
+                .map_or_default(|endpoints| endpoints.subsets.clone())
         };
 
         for (name, subset) in free_names(objects, &service.name).zip(subsets) {
@@ -104,7 +103,7 @@ impl<'a> PodsByLabel<'a> {
             let pods = self
                 .0
                 .get(&(&service.name.namespace, key.as_str(), value.as_str()));
-            let pods = pods.map(Vec::as_slice).unwrap_or_default();
+            let pods = pods.map_or_default(Vec::as_slice);
             if candidates.is_none_or(|candidates| pods.len() < candidates.len()) {
                 candidates = Some(pods);
             }

@@ -95,8 +95,7 @@ impl BackendPolicies {
                 let ancestors = self
                     .0
                     .get(&policy.name)
-                    .map(ResolvedPolicy::ancestor_statuses)
-                    .unwrap_or_default();
+                    .map_or_default(ResolvedPolicy::ancestor_statuses);
                 Status::new(
                     Kind::BackendTlsPolicy,
                     policy,

@@ -145,8 +145,7 @@ impl Status {
             {
                 let listener = part["name"]
                     .as_str()
-                    .map(|name| format!(", listener {name}"))
-                    .unwrap_or_default();
+                    .map_or_default(|name| format!(", listener {name}"));
                 let problem = format!(
                     "{}{listener}: {}",
                     self.id(),

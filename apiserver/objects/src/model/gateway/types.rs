@@ -61,8 +61,7 @@ impl<S: DeserializeOwned, N> Declared<S, N> {
             generation: metadata.generation.unwrap_or_default(),
             created: metadata
                 .creation_timestamp
-                .map(|time| time.0.to_string())
-                .unwrap_or_default(),
+                .map_or_default(|time| time.0.to_string()),
             status: object["status"].clone(),
         };
         Ok(Self {

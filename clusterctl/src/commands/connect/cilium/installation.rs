@@ -582,8 +582,7 @@ mod tests {
             let error = found
                 .describe(&[], now())
                 .err()
-                .map(|error| error.to_string())
-                .unwrap_or_default();
+                .map_or_default(|error| error.to_string());
             assert!(
                 error.contains(expected) && error.is_empty() == expected.is_empty(),
                 "{expected}: {error}"

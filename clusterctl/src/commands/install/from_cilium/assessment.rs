@@ -392,8 +392,7 @@ fn name(object: &DynamicObject) -> String {
         kind(object),
         object
             .namespace()
-            .map(|namespace| namespace + "/")
-            .unwrap_or_default(),
+            .map_or_default(|namespace| namespace + "/"),
         object.name_any()
     )
 }

@@ -81,7 +81,7 @@ pub(in crate::engine) fn decode_block(bytes: impl Buf) -> Result<Block, DecodeEr
                     membership,
                 ),
                 auth: Arc::new(auth_from_proto(head.auth)),
-                members: head.members.map(members_from_proto).unwrap_or_default(),
+                members: head.members.map_or_default(members_from_proto),
             })
         }
         snapshot_block::Block::Parts(parts) => Block::Parts(

@@ -307,8 +307,7 @@ impl Members {
         let has_all = |number: usize| {
             let members = self
                 .engine(number)
-                .map(|engine| engine.members())
-                .unwrap_or_default();
+                .map_or_default(|engine| engine.members());
             members
                 .iter()
                 .filter(|member| !member.client_urls.is_empty())

@@ -44,6 +44,7 @@ pub(crate) struct Report {
 }
 
 /// Runs `operations` on new stores, and then compares the data that is left.
+#[expect(clippy::result_large_err, reason = "a failure ends the test")]
 pub(crate) async fn run(etcd: &Path, operations: &[Operation]) -> Result<Report, Failure> {
     let has_users = operations
         .iter()

@@ -26,7 +26,7 @@ fn answered_writes_survive_a_kill() {
             for writer in 0..8 {
                 let engine = engine.clone();
                 writers.spawn(async move {
-                    for count in 0u64.. {
+                    for count in 0..u64::MAX {
                         let key = format!("{}/{writer}", count % 5);
                         let applied = engine
                             .propose(put(key.clone(), count.to_string()))

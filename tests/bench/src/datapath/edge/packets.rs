@@ -243,9 +243,10 @@ fn frame(to: [u8; 6], source: Ipv4Addr, flags: u8) -> Vec<u8> {
 
 /// RFC 1071, for an even number of bytes.
 fn checksum(bytes: &[u8]) -> [u8; 2] {
-    let add = |sum: u16, pair: &[u8]| {
-        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes([pair[0], pair[1]]));
+    let add = |sum: u16, pair: &[u8; 2]| {
+        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes(*pair));
         sum + u16::from(carry)
     };
-    (!bytes.chunks_exact(2).fold(0, add)).to_be_bytes()
+    let (pairs, _) = bytes.as_chunks();
+    (!pairs.iter().fold(0, add)).to_be_bytes()
 }

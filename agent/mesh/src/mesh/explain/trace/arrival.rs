@@ -56,10 +56,9 @@ impl Mesh {
         };
         if arrival != Arrival::SameNode {
             let source = IpAddr::from(source);
-            let alias = self
-                .real_address(source)
-                .map(|real| format!("; this cluster sees its address {real} as {source}"))
-                .unwrap_or_default();
+            let alias = self.real_address(source).map_or_default(|real| {
+                format!("; this cluster sees its address {real} as {source}")
+            });
 
             steps.push(Step::passed(
                 StepKind::Arrival,

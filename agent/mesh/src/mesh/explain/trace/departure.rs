@@ -408,9 +408,8 @@ impl Mesh {
             .node
             .as_ref()
             .and_then(|node| self.observed.path_mtus.get(&node.cluster));
-        let limit = limit
-            .map(|mtu| format!("; the path forwards packets of up to {mtu} bytes"))
-            .unwrap_or_default();
+        let limit =
+            limit.map_or_default(|mtu| format!("; the path forwards packets of up to {mtu} bytes"));
         let node = node_text(way);
         let encryption = match self.encryption.device {
             _ if !is_encrypted => "not encrypted".to_owned(),
@@ -422,13 +421,11 @@ impl Mesh {
             .node
             .as_ref()
             .and_then(|node| self.describe_forwarding(node))
-            .map(|path| format!(", {path}"))
-            .unwrap_or_default();
+            .map_or_default(|path| format!(", {path}"));
 
         let alias = way
             .real_destination
-            .map(|real| format!("; {address} is this cluster's alias for {real}"))
-            .unwrap_or_default();
+            .map_or_default(|real| format!("; {address} is this cluster's alias for {real}"));
 
         match route {
             Route::SameNode => format!("{receiver} is on the same node"),
@@ -516,6 +513,5 @@ fn missing_family_step(address: IpAddr) -> Step {
 fn node_text(way: &Way) -> String {
     way.node
         .as_ref()
-        .map(|node| format!("node {node}"))
-        .unwrap_or_default()
+        .map_or_default(|node| format!("node {node}"))
 }

@@ -134,9 +134,7 @@ impl Mesh {
             port: packet.port.to_be_bytes(),
         };
         let explanation = self.explain_policy(&lookup);
-        let policies = explanation
-            .map(|explanation| explanation.policies)
-            .unwrap_or_default();
+        let policies = explanation.map_or_default(|explanation| explanation.policies);
 
         let names = list(&policies);
         let is_from_node = direction == Direction::Ingress && peer == identity::HOST;

@@ -36,7 +36,7 @@ pub(in crate::model::service) fn load_balancer(
     }
 
     let ingress = status.and_then(|status| status.load_balancer.as_ref()?.ingress.as_ref());
-    let ingress = ingress.map(Vec::as_slice).unwrap_or_default();
+    let ingress = ingress.map_or_default(Vec::as_slice);
     let addresses = ingress
         .iter()
         .filter_map(|ingress| ingress.ip.as_deref()?.parse().ok());
