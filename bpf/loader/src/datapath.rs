@@ -10,15 +10,16 @@ use aya::{Ebpf, EbpfLoader};
 use landbridge_bpf_maps::{Endpoint, MAX_UPLINKS, NodeConfig, Pacing};
 
 use crate::backend_health::BackendHealth;
+use crate::bfd_sessions::BfdSessionMap;
 use crate::datapath_maps::DatapathMaps;
 use crate::error::{DatapathError, MapError};
 use crate::events::Events;
 use crate::gateway_addresses::GatewayAddressMap;
 use crate::growth;
 use crate::hooks::{
-    self, ALIAS_PROGRAMS, Attachment, DELAY_PROGRAMS, ENDPOINT_PROGRAMS, FAULT_PROGRAMS,
-    GUARD_PROGRAMS, HOST_PROGRAMS, InterfaceProgram, OVERLAY_PROGRAMS, PACING_PROGRAMS,
-    RAW_IP_PROGRAMS, UPLINK_PROGRAMS, WIREGUARD_PROGRAMS,
+    self, ALIAS_PROGRAMS, Attachment, BFD_PROGRAMS, DELAY_PROGRAMS, ENDPOINT_PROGRAMS,
+    FAULT_PROGRAMS, GUARD_PROGRAMS, HOST_PROGRAMS, InterfaceProgram, OVERLAY_PROGRAMS,
+    PACING_PROGRAMS, RAW_IP_PROGRAMS, UPLINK_PROGRAMS, WIREGUARD_PROGRAMS,
 };
 use crate::kernel_features::{Feature, Kernel};
 use crate::map_sizes::MapSizes;
@@ -51,12 +52,13 @@ const WIREGUARD: &str = "wireguard";
 const FAULTS: &str = "faults";
 const DELAY: &str = "delay";
 const PACING: &str = "pacing";
+const BFD: &str = "bfd";
 const XDP: &str = "xdp";
 const PROXY: &str = "proxy/namespace";
 
 /// Each directory of pinned links, with the tc programs whose links it holds. The order is the
 /// order in which the programs are attached.
-const CLASSIFIERS: [(&str, &[InterfaceProgram]); 11] = [
+const CLASSIFIERS: [(&str, &[InterfaceProgram]); 12] = [
     (RAW_IP, &RAW_IP_PROGRAMS),
     (GUARDS, &GUARD_PROGRAMS),
     (WIREGUARD, &WIREGUARD_PROGRAMS),
@@ -65,6 +67,7 @@ const CLASSIFIERS: [(&str, &[InterfaceProgram]); 11] = [
     (OVERLAY, &OVERLAY_PROGRAMS),
     (UPLINK, &UPLINK_PROGRAMS),
     (HOST, &HOST_PROGRAMS),
+    (BFD, &BFD_PROGRAMS),
     (PACING, &PACING_PROGRAMS),
     (FAULTS, &FAULT_PROGRAMS),
     (DELAY, &DELAY_PROGRAMS),
@@ -143,6 +146,7 @@ struct UnclaimedMaps {
     proxy_maps: Option<ProxyMaps>,
     prefilter: Option<PrefilterMap>,
     gateway_addresses: Option<GatewayAddressMap>,
+    bfd_sessions: Option<BfdSessionMap>,
 }
 
 /// A plan to replace some maps with larger maps, returned by [`Datapath::plan_growth`].
@@ -282,6 +286,7 @@ impl Datapath {
         let proxy_maps = Some(ProxyMaps::take(&mut object)?);
         let prefilter = Some(PrefilterMap::take(&mut object)?);
         let gateway_addresses = Some(GatewayAddressMap::take(&mut object)?);
+        let bfd_sessions = Some(BfdSessionMap::take(&mut object)?);
         let maps = DatapathMaps::take(&mut object, &reserved)?
             .ok_or_else(|| DatapathError::DamagedServices(options.pins.clone()))?;
         let events = Some(Events::take(&mut object)?);
@@ -304,6 +309,7 @@ impl Datapath {
                 proxy_maps,
                 prefilter,
                 gateway_addresses,
+                bfd_sessions,
             },
             kernel,
             attachment,
@@ -496,6 +502,7 @@ impl Datapath {
         self.refresh_links(ENDPOINTS, &ENDPOINT_PROGRAMS)?;
         self.refresh_links(WIREGUARD, &WIREGUARD_PROGRAMS)?;
         self.refresh_links(PACING, &PACING_PROGRAMS)?;
+        self.refresh_links(BFD, &BFD_PROGRAMS)?;
 
         // Forget whether the programs that drop unencrypted packets are attached. Otherwise
         // `set_guards` would see no change and leave the old programs in place.
@@ -761,6 +768,15 @@ impl Datapath {
         Ok(())
     }
 
+    /// Attaches the program that answers for the sessions in the `BFD_SESSIONS` map to exactly these
+    /// Ethernet interfaces. It adds a cost to every packet for the node, so pass none without BFD.
+    ///
+    /// # Errors
+    /// [`DatapathError`]. The call can be repeated.
+    pub fn set_bfd_interfaces(&mut self, interfaces: &[String]) -> Result<(), DatapathError> {
+        self.attach_only_to(BFD, interfaces, &BFD_PROGRAMS)
+    }
+
     /// Attaches the programs for the WireGuard interface. Without these programs, packets from that
     /// interface are treated as unencrypted.
     ///
@@ -1014,6 +1030,12 @@ impl Datapath {
         self.unclaimed.gateway_addresses.take()
     }
 
+    /// Takes the BPF map of BFD sessions, so that another task can own it. Returns `None` after the
+    /// first call.
+    pub fn take_bfd_sessions(&mut self) -> Option<BfdSessionMap> {
+        self.unclaimed.bfd_sessions.take()
+    }
+
     /// Returns how many instructions the verifier processed for each loaded program. The verifier's
     /// limit is one million.
     ///
@@ -1051,6 +1073,7 @@ impl Datapath {
                 (UPLINK, &UPLINK_PROGRAMS),
                 (ENDPOINTS, &ENDPOINT_PROGRAMS),
                 (HOST, &HOST_PROGRAMS),
+                (BFD, &BFD_PROGRAMS),
                 (WIREGUARD, &WIREGUARD_PROGRAMS),
                 (GUARDS, &GUARD_PROGRAMS),
                 (FAULTS, &FAULT_PROGRAMS),

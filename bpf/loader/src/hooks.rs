@@ -79,6 +79,10 @@ pub(crate) const ENDPOINT_PROGRAMS: [InterfaceProgram; 2] = [
 /// The program for the veth of a pod with a bandwidth limit. It runs before the endpoint programs.
 pub(crate) const PACING_PROGRAMS: [InterfaceProgram; 1] = [InterfaceProgram::ingress("pace")];
 
+/// The program that keeps BFD sessions up while the agent is away. It is attached to the uplinks
+/// while the node has such sessions, and runs last.
+pub(crate) const BFD_PROGRAMS: [InterfaceProgram; 1] = [InterfaceProgram::ingress("bfd_stand_in")];
+
 /// The host firewall programs, which are attached to the tunnel, uplink and pod interfaces while a
 /// host policy selects the node. They run closest to the network stack.
 pub(crate) const HOST_PROGRAMS: [InterfaceProgram; 2] = [
@@ -167,6 +171,7 @@ pub(crate) fn load_programs(object: &mut Ebpf, config: &NodeConfig) -> Result<()
         .flatten()
         .chain(encryption_programs)
         .chain(PACING_PROGRAMS)
+        .chain(BFD_PROGRAMS)
         .chain(RAW_IP_PROGRAMS)
         .map(|program| program.name);
     let tail_call_targets = Step::ALL.map(Step::program);
@@ -536,6 +541,7 @@ fn relative_places(
         "fault_in" => &["raw_ip_in", "alias_in"],
         "require_tunnel" => &["raw_ip_in"],
         "require_decrypted" => &["alias_in"],
+        "to_host" => &["bfd_stand_in"],
         "to_overlay" => &["alias_out"],
         "to_uplink" => &["raw_ip_send"],
         _ => &[],
@@ -561,7 +567,7 @@ fn relative_places(
 /// The range of the numbers that order the programs at a tc hook (see [`position`]). Give a new
 /// program a number outside this range, and extend the range. After a rollback, the older agent
 /// then finds the program's clsact filter outside its own range, and deletes it.
-pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -6..=3;
+pub(crate) const POSITIONS: std::ops::RangeInclusive<i16> = -6..=4;
 
 /// Returns the position of a program at its hook. Programs with lower positions run first.
 ///
@@ -577,6 +583,7 @@ pub(crate) fn position(program: InterfaceProgram) -> i16 {
         "to_host" => 1,
         "raw_ip_send" => 2,
         "alias_out" => 3,
+        "bfd_stand_in" => 4,
         _ => 0,
     }
 }

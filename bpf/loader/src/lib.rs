@@ -39,6 +39,7 @@
 mod backend_health;
 mod backend_positions;
 mod batch;
+mod bfd_sessions;
 mod cached_map;
 mod clsact;
 mod connections;
@@ -81,6 +82,7 @@ mod verifier;
 mod xdp;
 
 pub use backend_health::BackendHealth;
+pub use bfd_sessions::BfdSessionMap;
 pub use datapath::{Datapath, DatapathOptions, LargerMaps, PlannedGrowth};
 pub use datapath_maps::{DatapathMaps, TrafficCounter};
 pub use error::{DatapathError, MapError};

@@ -22,17 +22,17 @@ use aya::maps::{MapInfo, MapType};
 use landbridge_bpf_maps::LruMap;
 use landbridge_bpf_maps::{
     ALIASES_LEN, Address, AffinityEntry, AffinityKey, AliasKey, AliasedNode, Allowance,
-    BACKEND_KEYS_LEN, Backend, BackendKey, BlockEntry, BlockKey, CALLS_LEN, CONNECTED_LEN,
-    CachedFlow, Call, CidrKey, ConnectStats, ConnectedSocket, Connection, ConnectionGroup,
-    DSR_SENDERS_LEN, EXEMPTIONS_LEN, EXTERNAL_RANGES_LEN, EXTERNAL_STATS_LEN, Endpoint,
-    EventBudget, EventControl, Exemption, FAULT_TARGETS_LEN, FAULTS_LEN, FENCES_LEN, Fault,
-    FaultTarget, FragmentKey, FragmentPorts, GATEWAY_ADDRESSES_LEN, GENERATION_LEN, HANDSHAKES_LEN,
-    HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake, HandshakeKey, HeldFragment, HeldSlots,
-    IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN, MasqueradeEntry, MasqueradeKey,
-    NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey, NodeAddress, NodeEntry,
-    OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN, POD_NAMESPACES_LEN, PREFILTER_LEN,
-    PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey, Proxy, ProxyBudget,
-    ROUTE_CONSUMERS_LEN, RouteConsumer, SOCKET_BYPASS_LEN, ServiceEntry, ServiceFlow,
+    BACKEND_KEYS_LEN, BFD_SESSIONS_LEN, Backend, BackendKey, BfdKey, BfdStandIn, BlockEntry,
+    BlockKey, CALLS_LEN, CONNECTED_LEN, CachedFlow, Call, CidrKey, ConnectStats, ConnectedSocket,
+    Connection, ConnectionGroup, DSR_SENDERS_LEN, EXEMPTIONS_LEN, EXTERNAL_RANGES_LEN,
+    EXTERNAL_STATS_LEN, Endpoint, EventBudget, EventControl, Exemption, FAULT_TARGETS_LEN,
+    FAULTS_LEN, FENCES_LEN, Fault, FaultTarget, FragmentKey, FragmentPorts, GATEWAY_ADDRESSES_LEN,
+    GENERATION_LEN, HANDSHAKES_LEN, HELD_FRAGMENTS_PER_HOOK, HOLDING_HOOKS, Handshake,
+    HandshakeKey, HeldFragment, HeldSlots, IpcacheEntry, IpcacheLine, KNOWN_FLOWS_LEN, METRICS_LEN,
+    MasqueradeEntry, MasqueradeKey, NAMED_ADDRESSES_LEN, NODE_ADDRESSES_LEN, NameEntry, NameKey,
+    NodeAddress, NodeEntry, OBSERVED_LEN, ObservedBackend, Owner, PACING_LEN, POD_NAMESPACES_LEN,
+    PREFILTER_LEN, PROXY_BUDGETS_LEN, Pacing, PolicyEntry, PolicyKey, PrefilterKey, Proxy,
+    ProxyBudget, ROUTE_CONSUMERS_LEN, RouteConsumer, SOCKET_BYPASS_LEN, ServiceEntry, ServiceFlow,
     ServiceFlowKey, ServiceKey, SlotGroup, SocketTranslation, SourceKey, Step, TUNNEL_SOURCES_LEN,
     TrafficCount, UNWRITTEN_LEN, UdpPeerKey,
 };
@@ -92,6 +92,7 @@ const PROXY_BUDGETS: &str = "PROXY_BUDGETS";
 const HELD_BUDGETS: &str = "HELD_BUDGETS";
 pub(crate) const NAMED_ADDRESSES: &str = "NAMED_ADDRESSES";
 pub(crate) const PREFILTER: &str = "PREFILTER";
+pub(crate) const BFD_SESSIONS: &str = "BFD_SESSIONS";
 pub(crate) const GATEWAY_ADDRESSES: &str = "GATEWAY_ADDRESSES";
 pub(crate) const EXTERNAL_RANGES: &str = "EXTERNAL_RANGES";
 pub(crate) const FENCES: &str = "FENCES";
@@ -172,7 +173,7 @@ pub(crate) fn owner_slots(size: u32) -> u32 {
 }
 
 /// Returns the name, type, key size, value size and capacity of every pinned BPF map.
-pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 62] {
+pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 63] {
     use MapType::{Array, Hash, LpmTrie, LruHash, PerCpuArray, ProgramArray, RingBuf};
     [
         (
@@ -341,6 +342,10 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 62] {
             MapSpec::new::<PrefilterKey, u8>(LpmTrie, PREFILTER_LEN),
         ),
         (
+            BFD_SESSIONS,
+            MapSpec::new::<BfdKey, BfdStandIn>(Hash, BFD_SESSIONS_LEN),
+        ),
+        (
             GATEWAY_ADDRESSES,
             MapSpec::new::<Address, u8>(Hash, GATEWAY_ADDRESSES_LEN),
         ),
@@ -402,10 +407,12 @@ pub(crate) fn all(sizes: &MapSizes) -> [(&'static str, MapSpec); 62] {
 ///
 /// Each name is paired with the map layout version ([`SCHEMA`](landbridge_bpf_maps::SCHEMA)) in
 /// which the meaning of the map's entries last changed.
-pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 14] = [
+pub(crate) const KEPT_ON_UPGRADE: [(&str, u32); 15] = [
     // The map of blocked source CIDRs is kept across upgrades although the agent could refill it,
     // because those sources would be unblocked for the seconds that this takes.
     (PREFILTER, 15),
+    // Only this map tells the next agent how to continue the sessions with routers.
+    (BFD_SESSIONS, 17),
     (PROXY, 13),
     (NAMED_ADDRESSES, 13),
     (CONNECTION_STATES, 9),

@@ -30,6 +30,7 @@
 //! SOCKET_BYPASS                pods that bypass socket-level load balancing
 //! POD_NAMESPACES               the network namespace of each pod, for session affinity
 //! ROUTE_CONSUMERS              pods with routes of their own for a service
+//! BFD_SESSIONS                 how to answer routers while the agent is away
 //! GATEWAY_ADDRESSES            addresses that are announced only while the proxy runs
 //! PACING                       bandwidth limits of pods, and when their next packet may leave
 //! FAULT_TARGETS, FAULTS        faults that drills inject into the traffic with other nodes
@@ -49,6 +50,7 @@
 
 mod address;
 mod alias;
+mod bfd;
 mod connection;
 mod edge;
 mod encryption;
@@ -77,6 +79,7 @@ mod step;
 
 pub use address::{Address, IPV4_PREFIX_BITS};
 pub use alias::{ALIASED_NODES_LEN, ALIASES_LEN, AliasKey, AliasedNode};
+pub use bfd::{BFD_SESSIONS_LEN, BfdKey, BfdStandIn};
 pub use connection::{
     CONNECTIONS_PER_GROUP, Connection, ConnectionEntry, ConnectionGroup, ConnectionKey,
     ConnectionState, Progress,
@@ -156,6 +159,8 @@ map_element! {
     Allowance => 16,
     Backend => 24,
     BackendKey => 40,
+    BfdKey => 32,
+    BfdStandIn => 48,
     BlockEntry => 8,
     BlockKey => 24,
     Call => 16,

@@ -2,6 +2,7 @@
 //! work.
 
 pub mod aliases;
+pub mod bfd;
 pub mod binds;
 pub mod dsr;
 pub mod encryption;

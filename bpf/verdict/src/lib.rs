@@ -14,6 +14,7 @@
 //!                                  ├─► masquerade          to the outside and back: which port of the node?
 //!                                  ├─► owners              a new translation: which old one makes room?
 //!                                  ├─► fault               between nodes: does a drill lose it?
+//!                                  ├─► bfd                 from a router: does the agent need a stand-in?
 //!                                  ├─► icmp_error          too big, or TTL exceeded
 //!                                  └─► ndp                 neighbour discovery of a pod
 //! ```
@@ -31,6 +32,7 @@ extern crate std;
 
 pub mod admission;
 pub mod balancing;
+pub mod bfd;
 pub mod budget;
 pub mod connection_table;
 pub mod conntrack;

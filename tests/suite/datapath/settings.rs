@@ -135,7 +135,7 @@ fn assert_programs_load(all: &[Settings]) {
         let counts = datapath.verified_instructions().unwrap();
         assert_eq!(
             counts.len(),
-            if settings.flags & XDP == 0 { 54 } else { 56 }
+            if settings.flags & XDP == 0 { 55 } else { 57 }
         );
         println!(
             "{settings:?}: the largest program is {:?}",
