@@ -5,8 +5,8 @@ use std::path::PathBuf;
 
 const HUBBLE: [&str; 4] = ["flow", "observer", "peer", "relay"];
 /// The protobuf packages whose messages derive `Serialize`, so `clusterctl -o json` can print them.
-const PRINTED: [&str; 8] = [
-    "admin", "faults", "invites", "load", "maps", "policies", "trace", "traffic",
+const PRINTED: [&str; 9] = [
+    "admin", "bgp", "faults", "invites", "load", "maps", "policies", "trace", "traffic",
 ];
 const OTHERS: [&str; 4] = ["certificates", "manifests", "node", "reports"];
 

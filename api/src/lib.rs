@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | [`node`] | agent, on its Unix socket | the CNI plugin, `landbridge-agent monitor` |
 //! | [`hubble`], [`traffic`] | agent; the apiserver merges all nodes | `hubble`, `clusterctl observe`, `top` and `ui` |
-//! | [`trace`], [`maps`], [`load`], [`faults`] | agent; the apiserver passes calls on | `clusterctl why`, `bpf` and `drill` |
+//! | [`trace`], [`maps`], [`load`], [`faults`], [`bgp`] | agent; the apiserver passes calls on | `clusterctl why`, `bpf`, `drill` and `bgp` |
 //! | [`admin`], [`invites`], [`manifests`], [`policies`] | apiserver | `clusterctl` |
 //! | [`certificates`] | apiserver | agents |
 //! | [`reports`] | agent | the apiserver |
@@ -15,9 +15,9 @@ mod status_problems;
 mod transit;
 
 pub use generated::landbridge::{
-    admin::v1 as admin, faults::v1 as faults, invites::v1 as invites, load::v1 as load,
-    manifests::v1 as manifests, maps::v1 as maps, node::v1 as node, policies::v1 as policies,
-    reports::v1 as reports, trace::v1 as trace, traffic::v1 as traffic,
+    admin::v1 as admin, bgp::v1 as bgp, faults::v1 as faults, invites::v1 as invites,
+    load::v1 as load, manifests::v1 as manifests, maps::v1 as maps, node::v1 as node,
+    policies::v1 as policies, reports::v1 as reports, trace::v1 as trace, traffic::v1 as traffic,
 };
 pub use prost_types::{FieldMask, Timestamp};
 

@@ -21,6 +21,7 @@
 mod access;
 mod agent_calls;
 mod backends;
+mod bgp;
 mod connect;
 mod encryption;
 mod error;
@@ -49,6 +50,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context;
 use landbridge_api::admin::admin_server::AdminServer;
+use landbridge_api::bgp::bgp_server::BgpServer;
 use landbridge_api::faults::faults_server::FaultsServer;
 use landbridge_api::invites::invites_server::InvitesServer;
 use landbridge_api::invites::join_server::JoinServer;
@@ -188,6 +190,7 @@ async fn serve(
 fn add_services(routes: &mut RoutesBuilder, context: &Arc<AdminContext>) {
     let policies = PoliciesServer::new(policies::PolicyService(Arc::clone(context)));
     routes
+        .add_service(BgpServer::new(bgp::BgpService(Arc::clone(context))))
         .add_service(MapsServer::new(maps::MapService(Arc::clone(context))))
         .add_service(LoadServer::new(load::LoadService(Arc::clone(context))))
         .add_service(FaultsServer::new(faults::FaultService(Arc::clone(context))))

@@ -1,17 +1,19 @@
 //! What all parts of the apiserver share: the cluster's settings, objects, CA and store.
 
+mod bgp_settings;
 mod settings;
 
 use std::sync::Arc;
 
 use anyhow::Context;
 use landbridge_kvstore_client::KvClient;
-use landbridge_objects::LatestObjects;
 use landbridge_objects::source::{Source, connect_kubernetes, kubernetes_addresses};
+use landbridge_objects::{LatestObjects, OptionalApis};
 use landbridge_pki::Pki;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+pub use self::bgp_settings::BgpArgs;
 pub use self::settings::{ApiArgs, ClusterArgs, ClusterSettings, NetworkArgs, ObjectSource};
 use crate::store::data_dir::DataDir;
 use crate::store::{LocalRecords, LocalStore};
@@ -58,7 +60,10 @@ pub(crate) async fn start_source(
                 Source::watch_kubernetes(
                     client.clone(),
                     settings.cidrs.ipam,
-                    settings.apis.gateway_api,
+                    OptionalApis {
+                        gateway_api: settings.apis.gateway_api,
+                        bgp: settings.bgp.clone(),
+                    },
                     stop,
                 ),
                 Some(client),

@@ -2,6 +2,7 @@
 //!
 //! They are only active on the replica that holds the publisher lock.
 
+mod bgp_status;
 mod gateways;
 mod imports;
 mod load_balancer_ips;

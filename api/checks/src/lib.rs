@@ -308,6 +308,17 @@ their landbridge.io/public-address annotation. Each public address and port must
 
 `clusterctl transit list` lists the pairs that a cluster forwards for."
 
+    BGP "M0322" Nodes "BGP sessions work as configured"
+    "A node has no session with one of its routers, or the session lacks graceful restart, BFD or an
+IP family. Without a session, the router sends the traffic for load balancer addresses to the
+other nodes, and has no route to this node's pods.
+
+Compare the AS numbers, the addresses and the password with the router's configuration. Allow TCP
+port 179 to the router, and UDP port 3784 in both directions for BFD. docs/bgp.md has working
+configurations for FRR and BIRD.
+
+`clusterctl bgp routes CLUSTER/NODE` lists what a node announces."
+
     PEER_SYNC "M0401" Peers "connected clusters are synced"
     "Updates from the remote cluster are not arriving. Traffic to it continues as long as its nodes
 respond.

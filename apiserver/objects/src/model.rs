@@ -22,6 +22,7 @@ pub mod load_balancer_pool;
 pub mod shared_pool;
 
 // Each Kubernetes kind has its own module. The `kinds` module lists all kinds in a table.
+pub mod bgp;
 mod cidr_group;
 pub mod endpoint_slice;
 pub mod gateway;
@@ -48,11 +49,11 @@ pub use cidr_group::CidrGroup;
 pub use endpoint_slice::{Endpoint, EndpointSlice, EndpointSubset, Endpoints};
 pub use fields::{FieldError, FieldPath, Warnings};
 pub(crate) use kinds::Reader;
-pub use kinds::{Kind, Object, Objects};
+pub use kinds::{Kind, Object, Objects, OptionalApis};
 pub use namespace::Namespace;
 pub use node::Node;
 pub use pod::{Pod, PodHostname, PodLabels, Readiness};
-pub use policy::{Effect, NamedPolicy, PolicyKind, PolicyName, selects};
+pub use policy::{Effect, NamedPolicy, PolicyKind, PolicyName};
 pub use prefilter::Prefilter;
 pub use service::{
     AddressCondition, ClusterIps, LoadBalancer, RequestedAddress, RequestedNodePort, Service,
@@ -237,6 +238,15 @@ impl ObjectId {
     /// Returns the namespaced name, or `None` if the name is invalid or the object has no namespace.
     pub fn namespaced_name(&self) -> Option<NamespacedName> {
         NamespacedName::new(self.namespace.as_deref()?, &self.name).ok()
+    }
+
+    /// Returns the name of a cluster-scoped object, or `None` if the name is invalid or the object
+    /// has a namespace.
+    pub fn cluster_scoped_name(&self) -> Option<ObjectName> {
+        if !self.is_cluster_scoped() {
+            return None;
+        }
+        ObjectName::new(&self.name).ok()
     }
 
     /// Returns the policy's name, if the object is a policy.

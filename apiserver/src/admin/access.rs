@@ -23,9 +23,10 @@ use tracing::{info, warn};
 
 /// The gRPC services and methods that change nothing and return no secret, and so are open to
 /// read-only clients.
-const READ_ONLY_CALLS: [&str; 12] = [
+const READ_ONLY_CALLS: [&str; 13] = [
     "/landbridge.admin.v1.Admin/DescribeCluster",
     "/landbridge.admin.v1.Admin/GetStatus",
+    "/landbridge.bgp.v1.Bgp/ListRoutes",
     "/landbridge.faults.v1.Faults/List",
     "/landbridge.invites.v1.Invites/List",
     "/landbridge.maps.v1.Maps/List",

@@ -154,6 +154,7 @@ fn node_status(node: &Node, report: Option<&NodeReport>, without_paths: bool) ->
         public_key: node.wireguard_public_key.clone(),
         key_waits_for: report.encryption.key_waits_for.clone(),
         edge: edge::status(&report.edge),
+        bgp_sessions: report.bgp_sessions.iter().map(edge::bgp_session).collect(),
         is_border: node.is_border(),
         samples_peers: report.sampling.peers,
         lacks_details: report.is_summary,

@@ -12,9 +12,11 @@ use landbridge_kvstore_schema::{
 use landbridge_objects::addresses::{
     ClusterCidrs, ExternalIps, Ipam, is_host_address_range, is_host_range, overlap,
 };
+use landbridge_objects::bgp::BgpSettings;
 use landbridge_objects::identities::LabelFilter;
 use landbridge_objects::load_balancer_pool::LoadBalancerPool;
 
+use super::bgp_settings::BgpArgs;
 use crate::store::{StoreArgs, StoreSettings};
 
 /// The flags that identify the cluster and locate its objects.
@@ -138,8 +140,8 @@ pub struct NetworkArgs {
     #[arg(long, action = clap::ArgAction::Set, default_value_t = false, value_name = "BOOL")]
     pub encryption: bool,
 
-    /// IP pool for LoadBalancer services. Must be in a node subnet, where nodes announce the IPs
-    /// with ARP and NDP (repeatable, or separated by commas)
+    /// IP pool for LoadBalancer services. Without BGP, it must be in a node subnet, where nodes
+    /// announce the IPs with ARP and NDP (repeatable, or separated by commas)
     ///
     /// Ranges such as 192.0.2.10-192.0.2.20 and 192.0.2.0/28, of one IP family or both. Without this flag, other load
     /// balancers assign addresses. Nothing else may use these addresses.
@@ -148,9 +150,12 @@ pub struct NetworkArgs {
 
     /// Whether to assign pool addresses to services without a loadBalancerClass
     ///
-    /// If false, only services of class landbridge.io/l2-announcer get an address.
+    /// If false, only services of class landbridge.io/l2-announcer or landbridge.io/bgp get an address.
     #[arg(long, action = clap::ArgAction::Set, default_value_t = true, value_name = "BOOL")]
     pub load_balancer_default: bool,
+
+    #[command(flatten)]
+    pub bgp: BgpArgs,
 }
 
 /// The flags that enable support for optional Kubernetes APIs.
@@ -221,6 +226,7 @@ pub struct ClusterSettings {
     pub external_ips: ExternalIps,
     /// The encryption mode for traffic within the cluster.
     pub encryption: EncryptionMode,
+    pub bgp: BgpSettings,
     pub apis: ApiArgs,
     pub store: StoreSettings,
     /// The ports at which other hosts call this apiserver, in addition to the store's ports.
@@ -303,6 +309,7 @@ impl ClusterSettings {
                 cidrs: network.external_ip_cidr,
                 ..ExternalIps::default()
             },
+            bgp: network.bgp.settings()?,
             apis,
             store,
             server_ports,

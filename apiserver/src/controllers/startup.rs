@@ -5,6 +5,7 @@ use landbridge_kvstore_client::KvClient;
 use landbridge_objects::LatestObjects;
 use tokio::sync::watch;
 
+use super::bgp_status::report_bgp_objects;
 use super::{
     GatewayController, ImportController, LoadBalancerAssigner, assign_node_cidrs,
     report_refused_policies, report_service_policies,
@@ -38,6 +39,9 @@ pub(crate) fn start(cluster: &ClusterContext<'_>, publishing: &Publishing, tasks
     controllers.start_policy_status();
     if !settings.cidrs.load_balancers.ranges.is_empty() {
         controllers.start_load_balancer_addresses(problems.addresses.clone());
+    }
+    if settings.bgp.reads_objects {
+        controllers.start_bgp_status();
     }
     controllers.start_node_cidrs();
 }
@@ -107,6 +111,19 @@ impl Controllers<'_> {
         self.tasks
             .spawn_cancellable("load balancer addresses", async {
                 assigner.run().await.map(|never| match never {})
+            });
+    }
+
+    fn start_bgp_status(&mut self) {
+        let reporter = report_bgp_objects(
+            self.kubernetes.clone(),
+            self.objects.clone(),
+            self.settings.bgp.clone(),
+            self.is_publisher.clone(),
+        );
+        self.tasks
+            .spawn_cancellable("status of BGP objects", async {
+                reporter.await.map(|never| match never {})
             });
     }
 

@@ -12,6 +12,7 @@
 mod address_owners;
 mod affected;
 mod authentication;
+mod bgp;
 mod borders;
 mod prefilters;
 mod service_budgets;
@@ -42,6 +43,7 @@ use landbridge_objects::{EndpointSlice, Objects, Pod, PolicyName};
 
 use self::address_owners::AddressOwners;
 use self::affected::affected;
+use self::bgp::RoutableServices;
 use self::borders::Borders;
 use self::service_budgets::ServiceBudgets;
 use self::stored_records::StoredRecords;
@@ -78,6 +80,8 @@ enum Subject {
     Pod(NamespacedName),
     Service(NamespacedName),
     Prefilter(ObjectName),
+    /// All records of the BGP configuration.
+    Bgp,
     /// A record derived from Gateway API objects, identified by its store key.
     Routing(String),
 }
@@ -118,6 +122,8 @@ pub struct Publication {
     slice_keys: BTreeMap<NamespacedName, Vec<String>>,
     service_budgets: ServiceBudgets,
     gateways: Arc<Plan>,
+    routable_services: RoutableServices,
+    has_stored_advertisements: bool,
     stored: StoredRecords,
     pending: PendingWork,
     /// The items, such as pods and services, that could not be published, with the reasons.
@@ -161,6 +167,8 @@ impl Publication {
             slice_keys: BTreeMap::new(),
             service_budgets: ServiceBudgets::default(),
             gateways: Arc::default(),
+            routable_services: RoutableServices::default(),
+            has_stored_advertisements: false,
             stored: StoredRecords::new(hashes),
             pending: PendingWork {
                 compares_all: true,
@@ -227,6 +235,7 @@ impl Publication {
         let records: Vec<_> = records.collect();
         for (key, value) in &records {
             self.restore_border(key, value);
+            self.restore_bgp(key);
         }
 
         let (is_different, unknown) = self.stored.replace(records.into_iter());
@@ -296,6 +305,7 @@ impl Publication {
         self.add_policy_labels(&old_objects);
         self.update_wanted_labels(&old_objects);
         self.update_authentication_rules(&old_objects);
+        self.update_bgp(&old_objects);
 
         // Mark the previous store keys of each changed object for deletion. A key is kept if the
         // object's new version still has a record under it.
@@ -556,6 +566,7 @@ impl Publication {
             | Subject::IdentityCursor
             | Subject::WantedLabels
             | Subject::AuthenticationRules
+            | Subject::Bgp
             | Subject::Node(_)
             | Subject::Service(_) => Vec::new(),
             Subject::Pod(name) => {
@@ -697,6 +708,7 @@ impl Publication {
             .chain(pods)
             .chain(services)
             .chain(prefilters)
+            .chain([Subject::Bgp])
             .chain(routing)
     }
 
@@ -821,6 +833,7 @@ impl Publication {
                 }
             }
             Subject::Prefilter(name) => self.prefilter_record(name, &mut records),
+            Subject::Bgp => self.bgp_records(&mut records),
             Subject::Policy(name) => {
                 if let Some(policy) = self.objects.policies.get(name) {
                     for (record, rule) in

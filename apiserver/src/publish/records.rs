@@ -14,6 +14,7 @@ use landbridge_kvstore_schema::{
 };
 use landbridge_objects::addresses::ExternalIps;
 use landbridge_objects::addresses::{ClusterCidrs, Ipam, comma_separated, service_cidrs};
+use landbridge_objects::bgp::BgpSettings;
 use landbridge_objects::control_plane::{Allocations, ReleasedAllocations};
 use landbridge_objects::identities::LabelFilter;
 use landbridge_objects::{Node, Objects, Pod};
@@ -34,6 +35,7 @@ pub struct ClusterFacts {
     pub external_ips: ExternalIps,
     /// Encryption mode for traffic within the cluster.
     pub encryption: EncryptionMode,
+    pub bgp: BgpSettings,
     /// The ports at which nodes call apiservers.
     pub ports: BTreeSet<u16>,
     /// Whether services are exported and imported through the Multi-Cluster Services (MCS) API.

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use landbridge_kvstore_schema::{
     IpPrefix, PeerReference, Policy, PolicyPeer, PolicyRule, ServiceName,
 };
-use landbridge_objects::{CidrGroup, Node, Objects, selects};
+use landbridge_objects::{CidrGroup, Node, Objects};
 
 pub(super) fn references(policy: &Policy) -> impl Iterator<Item = &PeerReference> {
     policy
@@ -35,7 +35,7 @@ pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
                         let is_in_namespace = namespace
                             .as_ref()
                             .is_none_or(|namespace| *namespace == service.name.namespace);
-                        is_in_namespace && selects(&selector, &service.labels)
+                        is_in_namespace && selector.selects_object(&service.labels)
                     });
                     let names = services.map(|service| service.name.clone());
                     rule.services.extend(names.map(|name| ServiceName {
@@ -53,7 +53,7 @@ pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
                     for group in objects
                         .cidr_groups
                         .values()
-                        .filter(|group| selects(&selector, &group.labels))
+                        .filter(|group| selector.selects_object(&group.labels))
                     {
                         add_group(rule, group, &except);
                     }
@@ -62,7 +62,7 @@ pub(super) fn resolve(policy: &mut Policy, objects: &Objects) -> Vec<String> {
                     for node in objects
                         .nodes
                         .values()
-                        .filter(|node| selects(&selector, &node.labels))
+                        .filter(|node| selector.selects_object(&node.labels))
                     {
                         add_node(rule, node);
                     }

@@ -231,7 +231,7 @@ impl<'a> ServiceBackends<'a> {
             .service
             .load_balancer
             .iter()
-            .filter(|balancer| pool.serves(balancer));
+            .filter(|balancer| pool.serves(balancer) && balancer.allows_l2());
         let assigned_ips = load_balancer
             .flat_map(|balancer| &balancer.assigned)
             .copied();

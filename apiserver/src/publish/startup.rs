@@ -123,6 +123,7 @@ pub(crate) fn cluster_facts(settings: &ClusterSettings) -> ClusterFacts {
         identity_labels: settings.identity_labels.clone(),
         external_ips: settings.external_ips.clone(),
         encryption: settings.encryption,
+        bgp: settings.bgp.clone(),
         ports,
         has_mcs_api: settings.apis.mcs_api,
         syncs_slices: settings.apis.sync_endpoint_slices,

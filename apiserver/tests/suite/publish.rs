@@ -1,5 +1,6 @@
 //! From objects to records, and publishers that share one etcd.
 
+mod bgp;
 mod budgets;
 mod control_plane;
 mod golden;

@@ -28,6 +28,10 @@
 //! landbridge/local/services/<namespace>/<service>  LocalService    frontends and local backends of a service
 //! landbridge/local/policies/<namespace>/<policy>   Policy          allowed and denied traffic
 //! landbridge/local/prefilters/<name>               PrefilterRecord sources that nodes drop
+//! landbridge/local/bgp/cluster-configs/<name>      BgpClusterConfig   routers of a group of nodes
+//! landbridge/local/bgp/peer-configs/<name>         BgpPeerConfig      timers and password of sessions
+//! landbridge/local/bgp/advertisements/<name>       BgpAdvertisement   addresses to announce
+//! landbridge/local/bgp/node-overrides/<node>       BgpNodeOverride    router ID and AS number of one node
 //! landbridge/local/routing/gateways/<ns>/<name>    Gateway         listeners
 //! landbridge/local/routing/routes/<kind>/…         Route           parents, rules and backends
 //! landbridge/local/routing/certificates/<kind>/…   Certificates    a Secret or a ConfigMap that Gateways use
@@ -95,7 +99,7 @@ pub use forwarding::{
     BORDER_LABEL, BORDER_PORT, BadLink, ForwardedPaths, Forwarding, LinkFault, MAX_BORDER_NODES,
 };
 pub use health::{
-    AppliedDrains, AuditReport, ConnectErrors, CredentialsReport, DatapathReport,
+    AppliedDrains, AuditReport, BgpSessionReport, ConnectErrors, CredentialsReport, DatapathReport,
     DrainedConnections, DropCount, EdgeReport, Ejection, EjectionCause, EncryptedPaths,
     EncryptionReport, FailoverReport, MapUsage, NetworkReport, NodeReport, PathCounts, PathFault,
     PathReport, ProbeSampling, ProxyState, RecentCrashes, ServiceReport, UplinkReport, Validity,
@@ -103,17 +107,20 @@ pub use health::{
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
-    Addresses, Affinity, BackendPort, BackendTls, BalanceAlgorithm, Certificates, ClientKey, Cors,
-    DirectPeer, DnsPattern, DnsRule, Entity, ExternalAccess, Failover, Filters, ForwardingMode,
-    Gateway, GatewayLease, Header, HeaderChanges, HeaderMatch, HostPort, HttpRule, IcmpType,
-    InvalidDnsPattern, KafkaApi, KafkaRole, KafkaRule, LabelExpression, LabelKey, LabelOperator,
+    Addresses, AdvertisedAddresses, Affinity, BackendPort, BackendTls, BalanceAlgorithm,
+    BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig, BgpInstance, BgpInstanceOverride,
+    BgpNodeOverride, BgpPassword, BgpPeer, BgpPeerConfig, BgpRecordKind, BgpTransport,
+    Certificates, ClientKey, Community, Cors, DirectPeer, DnsPattern, DnsRule, Entity,
+    ExternalAccess, Failover, Filters, ForwardingMode, Gateway, GatewayLease, Header,
+    HeaderChanges, HeaderMatch, HostPort, HttpRule, IcmpType, InvalidCommunity, InvalidDnsPattern,
+    InvalidRouterAddress, KafkaApi, KafkaRole, KafkaRule, LabelExpression, LabelKey, LabelOperator,
     Layer7Rules, Listener, ListenerProtocol, LoadBalancing, LocalBackend, LocalBackendPort,
     LocalPod, LocalPort, LocalService, MIGRATED_LABEL, MatchKind, Mirror, Mismatch, NodeGateways,
     NodePortRange, PassiveHealth, PathChange, PathMatch, PeerReference, Policy, PolicyPeer,
     PolicyPort, PolicyRule, PortName, PrefilterRecord, RateLimits, Redirect, RequestAlgorithm,
-    RequestBalancing, Rewrite, Route, RouteBackend, RouteMatch, RouteParent, RouteRule, RoutingKey,
-    Selector, ServiceCidrs, ServiceName, TopologyHints, TrafficPolicy, ValueMatch, count_backends,
-    stopped_fault_key,
+    RequestBalancing, Rewrite, RoutableService, Route, RouteAttributes, RouteBackend, RouteMatch,
+    RouteParent, RouteRule, RouterAddress, RoutingKey, Selector, ServiceCidrs, ServiceName,
+    TopologyHints, TrafficPolicy, ValueMatch, count_backends, stopped_fault_key,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key,

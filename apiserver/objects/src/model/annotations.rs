@@ -69,3 +69,7 @@ pub const EGRESS_BANDWIDTH: &str = "kubernetes.io/egress-bandwidth";
 pub const POD_CIDRS: &str = "landbridge.io/pod-cidrs";
 /// Node: the address at which other clusters reach its WireGuard port, or the border port of a border node, such as `203.0.113.7` or `203.0.113.7:40001`. Default: the node IPs.
 pub const PUBLIC_ADDRESS: &str = "landbridge.io/public-address";
+
+#[expect(clippy::doc_markdown, reason = "the comment is for users")]
+/// CiliumBGPPeerConfig: `"true"` turns on BFD with an interval of 300 ms. The value can also be another interval, such as `100ms`.
+pub const BFD: &str = "landbridge.io/bfd";

@@ -13,8 +13,9 @@ use landbridge_kvstore_schema::{NamespacedName, ObjectName};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use self::Origin::{Always, ForGateways, InManifests, InNewerApi, WithCrd};
+use self::Origin::{Always, ForBgp, ForGateways, InManifests, InNewerApi, WithCrd};
 use self::Scope::{Cluster, Namespaced};
+use super::bgp;
 use super::gateway::{CertificateSource, types};
 use super::{
     CidrGroup, EndpointSlice, Endpoints, FieldError, NamedPolicy, Namespace, Node, ObjectId,
@@ -88,6 +89,9 @@ macro_rules! kinds {
             /// policy is already in the store, that version stays in force. Otherwise, all pods that
             /// the policy may select are isolated.
             pub unreadable_policies: std::collections::BTreeSet<PolicyName>,
+            /// The objects in Kubernetes that are invalid, with their errors, if their kind
+            /// [keeps its last valid version](Kind::keeps_last_valid_version).
+            pub invalid_objects: std::collections::BTreeMap<ObjectId, String>,
             $(pub $map: ObjectMap<$key, $value>,)+
         }
 
@@ -98,6 +102,7 @@ macro_rules! kinds {
                     has_all_imports: true,
                     has_control_plane: false,
                     unreadable_policies: [].into(),
+                    invalid_objects: [].into(),
                     $($map: ObjectMap::new(),)+
                 }
             }
@@ -133,6 +138,7 @@ macro_rules! kinds {
             pub fn is_same(&self, other: &Self) -> bool {
                 $(self.$map.ptr_eq(&other.$map))&&+
                     && self.unreadable_policies == other.unreadable_policies
+                    && self.invalid_objects == other.invalid_objects
                     && self.is_complete == other.is_complete
                     && self.has_control_plane == other.has_control_plane
             }
@@ -192,6 +198,22 @@ kinds! {
     }
     prefilters: ObjectName => Prefilter(Prefilter) {
         Prefilter: "landbridge.io/v1alpha1", "Prefilter", "prefilters", Cluster, WithCrd, untyped Prefilter::from_kubernetes;
+    }
+    bgp_cluster_configs: ObjectName => BgpClusterConfig(bgp::ClusterConfig) {
+        BgpClusterConfig: "cilium.io/v2", "CiliumBGPClusterConfig", "ciliumbgpclusterconfigs", Cluster, ForBgp,
+            untyped bgp::ClusterConfig::from_kubernetes;
+    }
+    bgp_peer_configs: ObjectName => BgpPeerConfig(bgp::PeerConfig) {
+        BgpPeerConfig: "cilium.io/v2", "CiliumBGPPeerConfig", "ciliumbgppeerconfigs", Cluster, ForBgp,
+            untyped bgp::PeerConfig::from_kubernetes;
+    }
+    bgp_advertisements: ObjectName => BgpAdvertisement(bgp::Advertisement) {
+        BgpAdvertisement: "cilium.io/v2", "CiliumBGPAdvertisement", "ciliumbgpadvertisements", Cluster, ForBgp,
+            untyped bgp::Advertisement::from_kubernetes;
+    }
+    bgp_node_overrides: ObjectName => BgpNodeOverride(bgp::NodeOverride) {
+        BgpNodeOverride: "cilium.io/v2", "CiliumBGPNodeConfigOverride", "ciliumbgpnodeconfigoverrides", Cluster, ForBgp,
+            untyped bgp::NodeOverride::from_kubernetes;
     }
     service_exports: NamespacedName => ServiceExport(ServiceExport) {
         ServiceExport: "multicluster.x-k8s.io/v1beta1", "ServiceExport", "serviceexports", Namespaced, WithCrd,
@@ -271,11 +293,22 @@ enum Origin {
     /// The kind is read from manifests, and from the Kubernetes API if Gateway API support is enabled
     /// and the cluster serves the kind.
     ForGateways,
+    /// The kind is read from manifests, and from the Kubernetes API if BGP objects are enabled and
+    /// the kind's CRD is installed.
+    ForBgp,
     /// The kind is read only from manifest files, never from the Kubernetes API.
     InManifests,
     /// The kind is read only from the Kubernetes API, and older Kubernetes versions do not serve
     /// it.
     InNewerApi,
+}
+
+/// The parts of the Kubernetes API that are read only on request, because they need permission to
+/// read Secrets.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct OptionalApis {
+    pub gateway_api: bool,
+    pub bgp: bgp::BgpSettings,
 }
 
 impl Kind {
@@ -285,13 +318,17 @@ impl Kind {
     }
 
     /// Returns the kinds that are read from the Kubernetes API.
-    pub fn watched(has_gateway_api: bool) -> impl Iterator<Item = Self> {
+    pub fn watched(apis: &OptionalApis) -> impl Iterator<Item = Self> {
         Self::ALL
             .iter()
             .copied()
             .filter(move |kind| match kind.row().origin {
                 InManifests => false,
-                ForGateways => has_gateway_api,
+                ForGateways if *kind == Self::Secret => {
+                    apis.gateway_api || apis.bgp.reads_secrets()
+                }
+                ForGateways => apis.gateway_api,
+                ForBgp => apis.bgp.reads_objects,
                 Always | WithCrd | InNewerApi => true,
             })
     }
@@ -323,7 +360,16 @@ impl Kind {
 
     /// Whether a Kubernetes API server may not serve this kind, for example because its CRD is missing.
     pub const fn is_optional(self) -> bool {
-        matches!(self.row().origin, WithCrd | ForGateways | InNewerApi)
+        matches!(
+            self.row().origin,
+            WithCrd | ForGateways | ForBgp | InNewerApi
+        )
+    }
+
+    /// Whether an object of this kind stays in use when it is replaced by an invalid version in
+    /// Kubernetes. Otherwise, a typing error would withdraw all routes of the cluster.
+    pub const fn keeps_last_valid_version(self) -> bool {
+        matches!(self.row().origin, ForBgp)
     }
 
     pub const fn is_in_manifests(self) -> bool {
@@ -416,7 +462,13 @@ mod tests {
             .map(|rule| serde_saphyr::from_str(&format!("{{apiGroups:{rule}")).unwrap())
             .collect();
         let has = |list: &Value, word: &str| list.as_array().unwrap().contains(&word.into());
-        for ApiResource { group, plural, .. } in Kind::watched(true).map(Kind::resource) {
+        let mut apis = OptionalApis {
+            gateway_api: true,
+            ..OptionalApis::default()
+        };
+        apis.bgp.reads_objects = true;
+
+        for ApiResource { group, plural, .. } in Kind::watched(&apis).map(Kind::resource) {
             let allows = |rule: &Value| {
                 has(&rule["apiGroups"], &group)
                     && has(&rule["resources"], &plural)

@@ -7,9 +7,12 @@ use landbridge_kvstore_schema::AddressRange;
 
 use crate::model::LoadBalancer;
 
-/// The values of `spec.loadBalancerClass` that select the pool, even if it is not the default for
-/// services without a class. The second value is Cilium's.
-pub const CLASSES: [&str; 2] = ["landbridge.io/l2-announcer", "io.cilium/l2-announcer"];
+/// The values of `spec.loadBalancerClass` for an address from the pool that is announced only with
+/// ARP and NDP. The second value is Cilium's.
+pub const L2_CLASSES: [&str; 2] = ["landbridge.io/l2-announcer", "io.cilium/l2-announcer"];
+/// The values of `spec.loadBalancerClass` for an address from the pool that is announced only with
+/// BGP. The second value is Cilium's.
+pub const BGP_CLASSES: [&str; 2] = ["landbridge.io/bgp", "io.cilium/bgp-control-plane"];
 
 /// Addresses for services of type `LoadBalancer`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -25,7 +28,7 @@ impl LoadBalancerPool {
     pub fn serves(&self, service: &LoadBalancer) -> bool {
         let is_ours = match service.class.as_deref() {
             None => self.is_default,
-            Some(class) => CLASSES.contains(&class),
+            Some(class) => L2_CLASSES.contains(&class) || BGP_CLASSES.contains(&class),
         };
         !self.ranges.is_empty() && service.is_needed && is_ours && !service.is_foreign
     }

@@ -11,8 +11,7 @@ use std::fmt;
 use k8s_openapi::jiff::Timestamp;
 use landbridge_kvstore_schema::{ObjectName, Policy};
 
-pub use self::label_selector::selects;
-pub(super) use self::label_selector::selects_labels;
+pub(super) use self::label_selector::{LabelSelector, selects_labels};
 pub use self::part::Effect;
 pub(super) use self::part::parse;
 use super::Kind;

@@ -70,6 +70,20 @@ pub struct Service {
 }
 
 impl Service {
+    /// Returns the labels that the service selectors of Cilium's objects match. Two of them are the
+    /// service's name and namespace, which replace any labels with the same keys.
+    pub fn labels_with_name(&self) -> BTreeMap<String, String> {
+        let NamespacedName { namespace, name } = &self.name;
+
+        let mut labels = self.labels.clone();
+        labels.insert("io.kubernetes.service.name".to_owned(), name.to_string());
+        labels.insert(
+            "io.kubernetes.service.namespace".to_owned(),
+            namespace.to_string(),
+        );
+        labels
+    }
+
     /// Sets the load balancer addresses that this cluster has assigned to the service.
     pub(super) fn set_load_balancer_ips(&mut self, addresses: &BTreeSet<IpAddr>) {
         if let Some(load_balancer) = &mut self.load_balancer {

@@ -32,7 +32,7 @@ use self::event_reporter::EventReporter;
 use self::observed_objects::ObservedObjects;
 use super::{Problems, Source};
 use crate::model::addresses::Ipam;
-use crate::model::{Object, Objects};
+use crate::model::{Object, Objects, OptionalApis};
 use crate::source::brake::PruneRequests;
 
 pub use availability::check_availability;
@@ -54,13 +54,14 @@ impl Source {
     pub fn watch_kubernetes(
         client: Client,
         ipam: Ipam,
-        has_gateway_api: bool,
+        apis: OptionalApis,
         stop: CancellationToken,
     ) -> Self {
         let (objects, objects_receiver) = watch::channel(None);
         let (problems, problems_receiver) = watch::channel(Problems::default());
         let watcher = KubernetesWatcher {
-            observed: ObservedObjects::new(has_gateway_api),
+            observed: ObservedObjects::new(&apis),
+            apis,
             ipam,
             crd_problems: Vec::new(),
             objects,
@@ -86,6 +87,7 @@ impl Source {
 /// The task that watches the Kubernetes API and publishes its objects and problems.
 struct KubernetesWatcher {
     observed: ObservedObjects,
+    apis: OptionalApis,
     ipam: Ipam,
     crd_problems: Vec<super::Problem>,
     objects: watch::Sender<Option<Arc<Objects>>>,
@@ -95,7 +97,7 @@ struct KubernetesWatcher {
 
 impl KubernetesWatcher {
     async fn run(mut self, client: Client, mut prune: watch::Receiver<u64>) {
-        let mut events = kinds::watch_all(&client, self.observed.kinds());
+        let mut events = kinds::watch_all(&client, self.observed.kinds(), &self.apis);
         let mut crds = Box::pin(crds::watch_crds(client));
         let mut expiry = interval(EXPIRY_INTERVAL);
         expiry.set_missed_tick_behavior(MissedTickBehavior::Delay);

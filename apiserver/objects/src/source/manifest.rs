@@ -189,6 +189,10 @@ impl DeclaredObject<'_> {
         // Also accept these older API versions, which have the same schema as the supported
         // versions, and any version of the Gateway API.
         let compatible_versions = [
+            (Kind::BgpAdvertisement, "cilium.io/v2alpha1"),
+            (Kind::BgpClusterConfig, "cilium.io/v2alpha1"),
+            (Kind::BgpNodeOverride, "cilium.io/v2alpha1"),
+            (Kind::BgpPeerConfig, "cilium.io/v2alpha1"),
             (Kind::CiliumCidrGroup, "cilium.io/v2alpha1"),
             (Kind::ServiceExport, "multicluster.x-k8s.io/v1alpha1"),
         ];

@@ -1,10 +1,12 @@
-//! The status of the features for external traffic: XDP, direct server return and pacing.
+//! The status of the features for external traffic: XDP, direct server return, pacing and BGP.
 
 use std::collections::BTreeMap;
 
-use landbridge_api::admin::{EdgeStatus, UplinkStatus};
+use landbridge_api::admin::{BgpSession, EdgeStatus, UplinkStatus};
 use landbridge_checks::{self as checks, Problem};
-use landbridge_kvstore_schema::{EdgeReport, NodeReport, ObjectName, UplinkReport};
+use landbridge_kvstore_schema::{
+    BgpSessionReport, EdgeReport, NodeReport, ObjectName, UplinkReport,
+};
 
 /// Returns a node's status for external traffic, or `None` if the node reports nothing about XDP,
 /// direct server return or pacing.
@@ -23,6 +25,20 @@ pub(super) fn status(report: &EdgeReport) -> Option<EdgeStatus> {
         has_return_path: report.has_return_path,
         prefilter_cidrs: report.prefilter_cidrs,
     })
+}
+
+pub(super) fn bgp_session(report: &BgpSessionReport) -> BgpSession {
+    BgpSession {
+        router: report.router.clone(),
+        router_asn: report.router_asn,
+        local_asn: report.local_asn,
+        is_established: report.is_established,
+        since: report.since,
+        routes: report.routes,
+        has_graceful_restart: report.has_graceful_restart,
+        is_bfd_up: report.is_bfd_up,
+        last_error: report.last_error.clone(),
+    }
 }
 
 pub(super) fn problems(reports: &BTreeMap<ObjectName, NodeReport>, problems: &mut Vec<Problem>) {

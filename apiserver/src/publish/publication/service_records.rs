@@ -236,7 +236,8 @@ impl Publication {
         audience: Audience,
     ) -> Records {
         let mut records = Records::default();
-        let local_service = backends.local(&self.facts);
+        let mut local_service = backends.local(&self.facts);
+        local_service.external.routable = self.routable(service, &local_service);
         records.landbridge(&LocalService::key(&service.name), &local_service);
 
         if audience == Audience::AsDeclared

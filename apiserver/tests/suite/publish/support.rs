@@ -28,6 +28,7 @@ pub(crate) fn facts(cluster: &str, id: u32) -> ClusterFacts {
             cluster_id: ClusterId::new(id, MaxClusters::Of255).unwrap(),
         },
         version: "0.1.0".to_owned(),
+        bgp: landbridge_objects::bgp::BgpSettings::default(),
         has_mcs_api: true,
         syncs_slices: true,
         ports: [2379].into(),

@@ -37,7 +37,7 @@ impl WatchedApi {
         let source = Source::watch_kubernetes(
             client,
             landbridge_objects::addresses::Ipam::Kubernetes,
-            false,
+            landbridge_objects::OptionalApis::default(),
             stop.clone(),
         );
         Self {

@@ -49,7 +49,7 @@ impl Cluster {
         let source = Source::watch_kubernetes(
             client.clone(),
             landbridge_objects::addresses::Ipam::Kubernetes,
-            false,
+            landbridge_objects::OptionalApis::default(),
             stop.clone(),
         );
         let (sender, problems) = watch::channel(Vec::new());

@@ -1,5 +1,6 @@
 //! `landbridge/health/`: state reports of nodes, written by their agents.
 
+mod bgp;
 mod problems;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,6 +10,7 @@ use std::time::Duration;
 use landbridge_checks::Problem;
 use serde::{Deserialize, Serialize};
 
+pub use self::bgp::BgpSessionReport;
 use super::{LandbridgeRecord, is_default, key};
 use crate::{
     Area, BadLink, ClusterName, DrainedPart, EncryptionMode, ForwardedPaths, ForwardingMode,
@@ -97,6 +99,8 @@ pub struct NodeReport {
     pub encryption: EncryptionReport,
     #[serde(skip_serializing_if = "is_default")]
     pub edge: EdgeReport,
+    #[serde(skip_serializing_if = "is_default")]
+    pub bgp_sessions: Vec<BgpSessionReport>,
 }
 
 /// The contents and counters of a node's BPF maps.

@@ -1,5 +1,6 @@
 //! `landbridge/local/`: records for this cluster's own agents. Peers cannot read them.
 
+mod bgp;
 mod client_key;
 mod direct_peers;
 mod dns_pattern;
@@ -16,6 +17,12 @@ mod route;
 mod service;
 mod service_cidrs;
 
+pub use bgp::{
+    AdvertisedAddresses, BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig, BgpInstance,
+    BgpInstanceOverride, BgpNodeOverride, BgpPassword, BgpPeer, BgpPeerConfig, BgpRecordKind,
+    BgpTransport, Community, InvalidCommunity, InvalidRouterAddress, RoutableService,
+    RouteAttributes, RouterAddress,
+};
 pub use client_key::ClientKey;
 pub use direct_peers::{Addresses, DirectPeer};
 pub use dns_pattern::{DnsPattern, InvalidDnsPattern};

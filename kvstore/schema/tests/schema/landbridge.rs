@@ -198,6 +198,7 @@ fn external_access_is_in_the_service_json() {
             addresses: ["203.0.113.9", "2001:db8::9"]
                 .map(|text| text.parse().unwrap())
                 .into(),
+            routable: None,
             announced: ["203.0.113.9"].map(|text| text.parse().unwrap()).into(),
             traffic: TrafficPolicy::Local,
             source_ranges: ["198.51.100.0/24".parse().unwrap()].into(),

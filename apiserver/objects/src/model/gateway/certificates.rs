@@ -4,7 +4,7 @@
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use landbridge_kvstore_schema::{Certificates, NamespacedName, Validity};
+use landbridge_kvstore_schema::{BgpPassword, Certificates, NamespacedName, Validity};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::sign::CertifiedKey;
@@ -25,7 +25,7 @@ const WARNING_SECONDS: i64 = 7 * 24 * 3600;
 /// The allowed clock skew between an issuer and the apiserver.
 const CLOCK_SKEW_SECONDS: i64 = 300;
 
-/// A Secret or ConfigMap from which Gateways can load TLS certificates.
+/// A Secret or ConfigMap from which Gateways can load TLS certificates, or BGP sessions a password.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateSource {
     pub name: NamespacedName,
@@ -35,6 +35,8 @@ pub struct CertificateSource {
     /// The validity period of the first certificate in a Secret's chain. It is `None` for a
     /// `ConfigMap`.
     pub(super) validity: Option<Validity>,
+    /// The value of a Secret's key `password`, if it is suitable for BGP.
+    pub(in crate::model) bgp_password: Option<BgpPassword>,
 }
 
 impl CertificateSource {
@@ -48,6 +50,7 @@ impl CertificateSource {
             name: name(object)?,
             validity: content.as_ref().ok().and_then(validity),
             content,
+            bgp_password: BgpPassword::new(secret_value(object, "password")),
         })
     }
 
@@ -60,6 +63,7 @@ impl CertificateSource {
             name: name(object)?,
             content: authorities(object),
             validity: None,
+            bgp_password: None,
         })
     }
 }

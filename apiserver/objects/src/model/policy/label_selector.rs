@@ -11,7 +11,7 @@ use crate::model::{FieldError, FieldPath};
 /// select everything.
 #[derive(Debug, Default, Deserialize, schemars::JsonSchema)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct LabelSelector {
+pub(in crate::model) struct LabelSelector {
     pub(super) match_labels: Option<BTreeMap<String, String>>,
     match_expressions: Option<Vec<Requirement>>,
 }
@@ -58,6 +58,17 @@ impl LabelSelector {
         })
     }
 
+    /// Converts a selector for the labels of Kubernetes objects, whose keys have no source.
+    pub(in crate::model) fn read_for_objects(
+        &self,
+        path: &FieldPath,
+    ) -> Result<Selector, FieldError> {
+        self.read(path, |key| LabelKey {
+            source: None,
+            key: key.to_owned(),
+        })
+    }
+
     /// Removes the expressions on reserved labels, which no pod has. Returns `false` if the selector
     /// requires a reserved label and therefore cannot match any pod.
     pub(super) fn drop_reserved(&mut self) -> bool {
@@ -96,29 +107,10 @@ pub(in crate::model) fn selects_labels(
     selector: &serde_json::Value,
     labels: &BTreeMap<String, String>,
 ) -> bool {
-    let key = |key: &str| LabelKey {
-        source: None,
-        key: key.to_owned(),
-    };
     let parsed_selector = LabelSelector::deserialize(selector)
         .ok()
-        .and_then(|selector| selector.read(&FieldPath::default(), key).ok());
-    parsed_selector.is_some_and(|selector| selects(&selector, labels))
-}
-
-/// Whether `selector` matches `labels`. Source prefixes such as `k8s:` in the selector's keys are
-/// ignored, so use this only for plain object labels, not for the labels of a security identity.
-pub fn selects(selector: &Selector, labels: &BTreeMap<String, String>) -> bool {
-    selector.expressions.iter().all(|expression| {
-        let label = labels.get(&expression.key.key);
-        let is_listed = label.is_some_and(|value| expression.values.contains(value));
-        match expression.operator {
-            LabelOperator::In => is_listed,
-            LabelOperator::NotIn => !is_listed,
-            LabelOperator::Exists => label.is_some(),
-            LabelOperator::DoesNotExist => label.is_none(),
-        }
-    })
+        .and_then(|selector| selector.read_for_objects(&FieldPath::default()).ok());
+    parsed_selector.is_some_and(|selector| selector.selects_object(labels))
 }
 
 /// The Cilium label source of reserved labels, which identify hosts and the outside world.

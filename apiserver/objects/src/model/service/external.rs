@@ -112,6 +112,7 @@ pub(super) fn external(
         addresses: BTreeSet::new(),
         assigned: BTreeSet::new(),
         announced: BTreeSet::new(),
+        routable: None,
         traffic,
         source_ranges: source_ranges(object, spec, service_type)?,
         health_check_port: health_check_port(spec, needs_health_check, warnings)?,

@@ -6,6 +6,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use crate::model::addresses::comma_separated;
+use crate::model::load_balancer_pool::{BGP_CLASSES, L2_CLASSES};
 
 /// The load balancer settings in a Service's spec, and the assigned addresses in its status.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -24,6 +25,20 @@ pub struct LoadBalancer {
     /// The status condition in which Landbridge has reported whether the service got a load
     /// balancer IP.
     pub condition: Option<AddressCondition>,
+}
+
+impl LoadBalancer {
+    /// Whether the service's class lets nodes announce its addresses with ARP and NDP.
+    pub fn allows_l2(&self) -> bool {
+        let class = self.class.as_deref();
+        class.is_none_or(|class| L2_CLASSES.contains(&class))
+    }
+
+    /// Whether the service's class lets nodes announce its addresses with BGP.
+    pub fn allows_bgp(&self) -> bool {
+        let class = self.class.as_deref();
+        class.is_none_or(|class| BGP_CLASSES.contains(&class))
+    }
 }
 
 /// A Service status condition that says whether a load balancer IP was assigned. Its type is

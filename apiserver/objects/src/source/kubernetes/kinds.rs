@@ -12,11 +12,14 @@ use kube::runtime::utils::StreamBackoff;
 use kube::runtime::watcher::{self, Config, DefaultBackoff, Event, watcher};
 use kube::{Api, Client, Resource, ResourceExt};
 use landbridge_daemon::chain;
+use landbridge_kvstore_schema::ObjectName;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::{Instant, sleep_until};
 
-use crate::model::{FieldError, FieldPath, Kind, Object, ObjectId, PolicyKind, Reader, Warnings};
+use crate::model::{
+    FieldError, FieldPath, Kind, Object, ObjectId, OptionalApis, PolicyKind, Reader, Warnings,
+};
 
 /// A change reported by the Kubernetes watch for one kind of object.
 #[derive(Debug)]
@@ -79,11 +82,13 @@ pub(in super::super) async fn list_policy_objects(
 pub(super) fn watch_all(
     client: &Client,
     kinds: Vec<Kind>,
+    apis: &OptionalApis,
 ) -> SelectAll<BoxStream<'static, KindEvent>> {
     select_all(kinds.into_iter().map(|kind| {
         kind.read_with(Watch {
             client: client.clone(),
             kind,
+            filter: Filter::of(kind, apis),
         })
     }))
 }
@@ -91,6 +96,46 @@ pub(super) fn watch_all(
 struct Watch {
     client: Client,
     kind: Kind,
+    filter: Filter,
+}
+
+/// Limits the objects that a watch gets from the Kubernetes API.
+#[derive(Default)]
+struct Filter {
+    namespace: Option<ObjectName>,
+    field_selector: Option<String>,
+}
+
+impl Filter {
+    /// Returns the filter with which no more Secrets are read than needed. Gateways need the TLS
+    /// Secrets of all namespaces, and BGP needs the Secrets of any type in one namespace.
+    fn of(kind: Kind, apis: &OptionalApis) -> Self {
+        let mut filter = Self::default();
+        if kind != Kind::Secret {
+            return filter;
+        }
+
+        if !apis.gateway_api {
+            filter.namespace = Some(apis.bgp.secrets_namespace.clone());
+        }
+
+        let needs_one_secret = !apis.gateway_api && !apis.bgp.reads_objects;
+        filter.field_selector = Some(match apis.bgp.password_secret() {
+            Some(name) if needs_one_secret => format!("metadata.name={name}"),
+            _ if apis.bgp.reads_secrets() => {
+                "type!=helm.sh/release.v1,type!=kubernetes.io/service-account-token".to_owned()
+            }
+            _ => "type=kubernetes.io/tls".to_owned(),
+        });
+        filter
+    }
+
+    fn config(&self) -> Config {
+        Config {
+            field_selector: self.field_selector.clone(),
+            ..Config::default()
+        }
+    }
 }
 
 impl Reader for Watch {
@@ -107,6 +152,7 @@ impl Reader for Watch {
         watch(
             Api::all(self.client),
             self.kind,
+            self.filter.config(),
             (),
             move |object, warnings| Ok(validate(object, warnings)?.map(Arc::new).map(wrap)),
         )
@@ -118,10 +164,14 @@ impl Reader for Watch {
         wrap: fn(Arc<T>) -> Object,
     ) -> Self::Output {
         let resource = self.kind.resource();
-        let api = Api::all_with(self.client, &resource);
+        let api = match &self.filter.namespace {
+            Some(namespace) => Api::namespaced_with(self.client, namespace.as_str(), &resource),
+            None => Api::all_with(self.client, &resource),
+        };
         watch(
             api,
             self.kind,
+            self.filter.config(),
             resource,
             move |mut object: DynamicObject, warnings| {
                 object.managed_fields_mut().clear();
@@ -139,6 +189,7 @@ impl Reader for Watch {
 fn watch<K>(
     api: Api<K>,
     kind: Kind,
+    config: Config,
     resource: K::DynamicType,
     convert: impl Fn(K, &mut Warnings) -> Result<Option<Object>, FieldError> + Send + 'static,
 ) -> BoxStream<'static, KindEvent>
@@ -166,7 +217,7 @@ where
         Err(error) => Change::Failed(failure(kind, &error)),
     };
 
-    events(api, kind)
+    events(api, config)
         .map(move |event| KindEvent {
             kind,
             change: to_change(event),
@@ -193,11 +244,11 @@ const RELIST_INTERVAL: Duration = Duration::from_mins(10);
 ///
 /// The kind is relisted periodically, because after Kubernetes is restored from a backup, a watch
 /// continues without an error but misses changes.
-fn events<K>(api: Api<K>, kind: Kind) -> BoxStream<'static, watcher::Result<Event<K>>>
+fn events<K>(api: Api<K>, config: Config) -> BoxStream<'static, watcher::Result<Event<K>>>
 where
     K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
 {
-    unfold(RelistingWatch::start(api, kind), |mut watch| async move {
+    unfold(RelistingWatch::start(api, config), |mut watch| async move {
         let event = watch.next_event().await?;
         Some((event, watch))
     })
@@ -214,7 +265,7 @@ enum ListMode {
 /// A Kubernetes watch that restarts periodically, so that all objects are listed again.
 struct RelistingWatch<K> {
     api: Api<K>,
-    kind: Kind,
+    config: Config,
     list_mode: ListMode,
     relist_at: Instant,
     stream: BoxStream<'static, watcher::Result<Event<K>>>,
@@ -224,12 +275,12 @@ impl<K> RelistingWatch<K>
 where
     K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
 {
-    fn start(api: Api<K>, kind: Kind) -> Self {
+    fn start(api: Api<K>, config: Config) -> Self {
         let list_mode = ListMode::Streaming;
-        let stream = Self::open_stream(&api, kind, list_mode);
+        let stream = Self::open_stream(&api, config.clone(), list_mode);
         Self {
             api,
-            kind,
+            config,
             list_mode,
             relist_at: next_relist_time(),
             stream,
@@ -238,13 +289,9 @@ where
 
     fn open_stream(
         api: &Api<K>,
-        kind: Kind,
+        mut config: Config,
         list_mode: ListMode,
     ) -> BoxStream<'static, watcher::Result<Event<K>>> {
-        let mut config = Config::default();
-        if kind == Kind::Secret {
-            config = config.fields("type=kubernetes.io/tls");
-        }
         if list_mode == ListMode::Streaming {
             config = config.streaming_lists();
         }
@@ -252,7 +299,7 @@ where
     }
 
     fn restart(&mut self) {
-        self.stream = Self::open_stream(&self.api, self.kind, self.list_mode);
+        self.stream = Self::open_stream(&self.api, self.config.clone(), self.list_mode);
     }
 
     async fn next_event(&mut self) -> Option<watcher::Result<Event<K>>> {

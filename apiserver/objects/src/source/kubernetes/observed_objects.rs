@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use k8s_openapi::api::core::v1::ObjectReference;
 
 use super::kinds::{Applied, Change, KindEvent};
-use crate::model::{Kind, Object, ObjectId, Objects};
+use crate::model::{Kind, Object, ObjectId, Objects, OptionalApis};
 use crate::source::Problem;
 use crate::source::brake::{Brake, Removal};
 use crate::source::missing_objects::{HELD, addresses};
@@ -58,13 +58,13 @@ struct WatchError {
 }
 
 impl ObservedObjects {
-    pub(super) fn new(has_gateway_api: bool) -> Self {
+    pub(super) fn new(apis: &OptionalApis) -> Self {
         Self {
             objects: Objects {
                 has_control_plane: true,
                 ..Objects::default()
             },
-            kinds: Kind::watched(has_gateway_api)
+            kinds: Kind::watched(apis)
                 .map(|kind| (kind, KindState::default()))
                 .collect(),
             problems: BTreeMap::new(),
@@ -222,7 +222,7 @@ impl ObservedObjects {
         match object {
             Ok(object) => self.store_valid(&id, object),
             Err(error) => {
-                let hint = self.discard_invalid(&id);
+                let hint = self.discard_invalid(&id, &error.to_string());
                 problems.push(problem(error.to_string(), hint));
             }
         }
@@ -242,6 +242,7 @@ impl ObservedObjects {
     /// Stores an object that passed validation. `None` means that Landbridge does not need the
     /// object, so any earlier version is removed.
     fn store_valid(&mut self, id: &ObjectId, object: Option<Object>) {
+        self.objects.invalid_objects.remove(id);
         if let Some(policy) = id.policy_name() {
             self.objects.unreadable_policies.remove(&policy);
         }
@@ -256,8 +257,15 @@ impl ObservedObjects {
         self.objects.insert(object);
     }
 
-    /// Removes an object that failed validation. Returns a hint that tells the user the consequence.
-    fn discard_invalid(&mut self, id: &ObjectId) -> &'static str {
+    /// Handles an object that failed validation. Returns a hint that tells the user the consequence.
+    fn discard_invalid(&mut self, id: &ObjectId, error: &str) -> &'static str {
+        if Kind::named(id.kind()).is_some_and(Kind::keeps_last_valid_version) {
+            self.objects
+                .invalid_objects
+                .insert(id.clone(), error.to_owned());
+            return "its last valid version stays in use, if it had one";
+        }
+
         self.objects.remove(id);
         if let Some(policy) = id.policy_name() {
             self.objects.unreadable_policies.insert(policy);
@@ -269,6 +277,7 @@ impl ObservedObjects {
 
     fn remove(&mut self, id: &ObjectId) {
         self.objects.remove(id);
+        self.objects.invalid_objects.remove(id);
         self.problems.remove(id);
         if let Some(policy) = id.policy_name() {
             self.objects.unreadable_policies.remove(&policy);
@@ -366,7 +375,7 @@ mod tests {
     #[test]
     fn an_incomplete_list_removes_many_objects_only_after_a_while() {
         let kind = Kind::Namespace;
-        let mut observed = ObservedObjects::new(false);
+        let mut observed = ObservedObjects::new(&OptionalApis::default());
         let start = Instant::now();
         let list = |observed: &mut ObservedObjects, numbers: std::ops::Range<usize>| {
             let objects = numbers.map(applied);

@@ -9,8 +9,8 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::IpPrefix;
 use crate::landbridge::is_default;
+use crate::{IpPrefix, RoutableService};
 
 /// The non-empty range of valid node ports in a cluster. It has the same meaning and default as
 /// `--service-node-port-range` in Kubernetes.
@@ -83,6 +83,10 @@ pub struct ExternalAccess {
     /// them with ARP and NDP.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub announced: BTreeSet<IpAddr>,
+    /// The service's addresses that nodes may announce with BGP. It is `None` in a cluster without
+    /// BGP, and for a service without such addresses.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub routable: Option<Box<RoutableService>>,
     /// Which backends serve external clients that connect to the service's external addresses or
     /// node ports (`externalTrafficPolicy`).
     #[serde(default, skip_serializing_if = "is_default")]

@@ -376,6 +376,21 @@ impl Selector {
         })
     }
 
+    /// Whether the selector matches the labels of a Kubernetes object. Source prefixes such as `k8s:`
+    /// in its keys are ignored, so do not use this for the labels of a security identity.
+    pub fn selects_object(&self, labels: &BTreeMap<String, String>) -> bool {
+        self.expressions.iter().all(|expression| {
+            let label = labels.get(&expression.key.key);
+            let is_listed = label.is_some_and(|value| expression.values.contains(value));
+            match expression.operator {
+                LabelOperator::In => is_listed,
+                LabelOperator::NotIn => !is_listed,
+                LabelOperator::Exists => label.is_some(),
+                LabelOperator::DoesNotExist => label.is_none(),
+            }
+        })
+    }
+
     /// Whether `labels` satisfy every expression of the label selector.
     pub fn selects(&self, labels: &Labels) -> bool {
         self.expressions

@@ -1,0 +1,194 @@
+//! Validates `CiliumBGPAdvertisement`.
+
+use std::collections::BTreeSet;
+
+use landbridge_kvstore_schema::{
+    AdvertisedAddresses, BgpAdvertisement, BgpAdvertisementEntry, Community, RouteAttributes,
+};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::Value;
+
+use super::{Advertisement, Parts, spec_path};
+use crate::model::fields::{FieldError, FieldPath, Warnings, labels};
+use crate::model::policy::LabelSelector;
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct AdvertisementSpec {
+    advertisements: Vec<Entry>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct Entry {
+    advertisement_type: AdvertisementType,
+    service: Option<ServiceOptions>,
+    selector: Option<LabelSelector>,
+    #[serde(default)]
+    attributes: Attributes,
+    #[serde(rename = "interface")]
+    _interface: Option<IgnoredAny>,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize)]
+enum AdvertisementType {
+    #[serde(rename = "PodCIDR")]
+    PodCidr,
+    Service,
+    #[serde(rename = "CiliumPodIPPool")]
+    PodIpPool,
+    Interface,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ServiceOptions {
+    addresses: Vec<ServiceAddress>,
+    #[serde(rename = "aggregationLengthIPv4")]
+    ipv4_aggregation: Option<u8>,
+    #[serde(rename = "aggregationLengthIPv6")]
+    ipv6_aggregation: Option<u8>,
+}
+
+#[derive(Clone, Copy, Deserialize)]
+enum ServiceAddress {
+    #[serde(rename = "LoadBalancerIP")]
+    LoadBalancer,
+    #[serde(rename = "ClusterIP")]
+    Cluster,
+    #[serde(rename = "ExternalIP")]
+    External,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+struct Attributes {
+    communities: Communities,
+    local_preference: Option<u32>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", deny_unknown_fields, default)]
+struct Communities {
+    standard: Vec<String>,
+    well_known: Vec<String>,
+    large: Vec<String>,
+}
+
+impl Advertisement {
+    /// # Errors
+    /// [`FieldError`] if any field is invalid. An unsupported type of entry is only a warning.
+    pub fn from_kubernetes(object: &Value, warnings: &mut Warnings) -> Result<Self, FieldError> {
+        let Parts::<AdvertisementSpec> {
+            name,
+            metadata,
+            spec,
+        } = Parts::read(object)?;
+
+        let mut entries = Vec::new();
+        for (index, entry) in spec.advertisements.iter().enumerate() {
+            let path = spec_path().field("advertisements").index(index);
+            let attributes = entry.attributes.read(&path.field("attributes"))?;
+
+            for addresses in entry.read_addresses(&path, warnings)? {
+                entries.push(BgpAdvertisementEntry {
+                    addresses,
+                    attributes: attributes.clone(),
+                });
+            }
+        }
+
+        let record = BgpAdvertisement {
+            labels: labels(metadata.labels)?,
+            entries,
+        };
+        Ok(Self { name, record })
+    }
+}
+
+impl Entry {
+    fn read_addresses(
+        &self,
+        path: &FieldPath,
+        warnings: &mut Warnings,
+    ) -> Result<Vec<AdvertisedAddresses>, FieldError> {
+        match self.advertisement_type {
+            AdvertisementType::PodCidr => Ok(vec![AdvertisedAddresses::PodCidrs]),
+            AdvertisementType::Service => self.read_services(path, warnings),
+            AdvertisementType::PodIpPool | AdvertisementType::Interface => {
+                let message =
+                    "this type is not supported and announces nothing, use PodCIDR or Service";
+                warnings.push(path.field("advertisementType").error(message));
+                Ok(Vec::new())
+            }
+        }
+    }
+
+    fn read_services(
+        &self,
+        path: &FieldPath,
+        warnings: &mut Warnings,
+    ) -> Result<Vec<AdvertisedAddresses>, FieldError> {
+        let Some(options) = &self.service else {
+            return Err(
+                path.error("the type Service needs service.addresses, such as [LoadBalancerIP]")
+            );
+        };
+        if options.ipv4_aggregation.is_some() || options.ipv6_aggregation.is_some() {
+            let message = "aggregation is not supported, so single addresses are announced; aggregate them on the router";
+            warnings.push(path.field("service").error(message));
+        }
+
+        // As in Cilium, a missing selector selects nothing.
+        let Some(selector) = &self.selector else {
+            warnings.push(
+                path.error(
+                    "no service is announced without a selector, use `selector: {}` for all",
+                ),
+            );
+            return Ok(Vec::new());
+        };
+        let selector = selector.read_for_objects(&path.field("selector"))?;
+
+        let addresses = options.addresses.iter().map(|kind| match kind {
+            ServiceAddress::LoadBalancer => AdvertisedAddresses::LoadBalancerIps(selector.clone()),
+            ServiceAddress::Cluster => AdvertisedAddresses::ClusterIps(selector.clone()),
+            ServiceAddress::External => AdvertisedAddresses::ExternalIps(selector.clone()),
+        });
+        Ok(addresses.collect())
+    }
+}
+
+impl Attributes {
+    fn read(&self, path: &FieldPath) -> Result<RouteAttributes, FieldError> {
+        let path = path.field("communities");
+        let lists = [
+            ("standard", &self.communities.standard),
+            ("wellKnown", &self.communities.well_known),
+            ("large", &self.communities.large),
+        ];
+
+        let mut communities = BTreeSet::new();
+        for (field, texts) in lists {
+            for (index, text) in texts.iter().enumerate() {
+                let community = text
+                    .parse::<Community>()
+                    .map_err(|error| path.field(field).index(index).error(error.to_string()))?;
+                communities.insert(community);
+            }
+        }
+
+        let limit = RouteAttributes::MAX_COMMUNITIES;
+        if communities.len() > limit {
+            return Err(path.error(format!(
+                "{} communities, use at most {limit}",
+                communities.len()
+            )));
+        }
+        Ok(RouteAttributes {
+            communities,
+            local_preference: self.local_preference,
+        })
+    }
+}

@@ -1,0 +1,186 @@
+//! Which BGP records a cluster publishes, and which addresses it lets nodes announce.
+
+use std::hash::RandomState;
+use std::net::IpAddr;
+use std::time::UNIX_EPOCH;
+
+use landbridge_apiserver::publish::{ClusterFacts, Publication};
+use landbridge_kvstore_client::Write;
+use landbridge_kvstore_schema::{LandbridgeRecord as _, LocalService};
+use landbridge_objects::control_plane::{Allocations, complete};
+use landbridge_objects::{ObjectId, Objects};
+use serde_json::{Value, json};
+
+use super::support::{facts, objects, publish};
+
+const SERVICE_KEY: &str = "landbridge/local/services/shop/web";
+const ADVERTISEMENT_KEY: &str = "landbridge/local/bgp/advertisements/all";
+
+fn advertisement() -> Value {
+    let entry = json!({
+        "advertisementType": "Service",
+        "service": {"addresses": ["LoadBalancerIP", "ExternalIP"]},
+        "selector": {},
+    });
+    json!({
+        "apiVersion": "cilium.io/v2",
+        "kind": "CiliumBGPAdvertisement",
+        "metadata": {"name": "all"},
+        "spec": {"advertisements": [entry]},
+    })
+}
+
+fn service(mut spec: Value, status_ip: Option<&str>) -> Value {
+    spec["ports"] = json!([{"port": 80}]);
+    let ingress: Vec<_> = status_ip.iter().map(|ip| json!({"ip": ip})).collect();
+    json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"name": "web", "namespace": "shop"},
+        "spec": spec,
+        "status": {"loadBalancer": {"ingress": ingress}},
+    })
+}
+
+fn facts_with_pool(external_ip_cidr: Option<&str>) -> ClusterFacts {
+    let mut facts = facts("a", 1);
+    facts.cidrs.load_balancers.ranges = vec!["192.0.2.7-192.0.2.9".parse().unwrap()];
+    facts.cidrs.load_balancers.is_default = true;
+    facts.external_ips.cidrs = external_ip_cidr
+        .iter()
+        .map(|cidr| cidr.parse().unwrap())
+        .collect();
+    facts
+}
+
+#[test]
+fn a_tenant_gets_routes_only_for_addresses_from_the_administrators_ranges() {
+    let allowed = Some("198.51.100.0/24");
+    let load_balancer = json!({"type": "LoadBalancer"});
+    let of_class = |class: &str| json!({"type": "LoadBalancer", "loadBalancerClass": class});
+    let cases = [
+        (
+            service(load_balancer.clone(), None),
+            None,
+            Some("192.0.2.7"),
+        ),
+        (
+            service(of_class("io.cilium/bgp-control-plane"), None),
+            None,
+            Some("192.0.2.7"),
+        ),
+        (
+            service(of_class("io.cilium/l2-announcer"), None),
+            None,
+            None,
+        ),
+        (
+            service(of_class("example.com/other"), Some("192.0.2.8")),
+            None,
+            None,
+        ),
+        (service(load_balancer, Some("203.0.113.1")), None, None),
+        (
+            service(
+                json!({"type": "LoadBalancer", "loadBalancerIP": "203.0.113.1"}),
+                None,
+            ),
+            None,
+            None,
+        ),
+        (
+            service(json!({"externalIPs": ["203.0.113.1"]}), None),
+            None,
+            None,
+        ),
+        (
+            service(json!({"externalIPs": ["203.0.113.1"]}), None),
+            allowed,
+            None,
+        ),
+        (
+            service(json!({"externalIPs": ["192.0.2.8"]}), None),
+            Some("192.0.2.0/24"),
+            None,
+        ),
+        (
+            service(json!({"externalIPs": ["198.51.100.1"]}), None),
+            allowed,
+            Some("198.51.100.1"),
+        ),
+    ];
+
+    for (service, external_ip_cidr, expected) in cases {
+        let declared = objects(&format!("{}\n---\n{service}", advertisement()));
+        let (records, _) = publish(&declared, &facts_with_pool(external_ip_cidr));
+
+        let record = LocalService::decode(SERVICE_KEY, records[SERVICE_KEY].as_bytes()).unwrap();
+        let routable = record.external.routable.unwrap_or_default();
+        let addresses: Vec<_> = routable
+            .load_balancer_ips
+            .union(&routable.external_ips)
+            .map(IpAddr::to_string)
+            .collect();
+        assert_eq!(addresses, Vec::from_iter(expected), "{service}");
+    }
+}
+
+#[test]
+fn a_cluster_without_bgp_publishes_nothing_for_it() {
+    let declared = objects(&service(json!({"type": "LoadBalancer"}), None).to_string());
+
+    let (records, _) = publish(&declared, &facts_with_pool(None));
+
+    assert!(!records[SERVICE_KEY].contains("routable"));
+    assert!(!records.keys().any(|key| key.contains("/bgp/")));
+}
+
+#[test]
+fn the_record_of_an_invalid_object_survives_a_restart_and_goes_with_the_object() {
+    let mut publication = Publication::new(facts("a", 1), RandomState::new());
+    publication.replace_stored([(ADVERTISEMENT_KEY, &b"{}"[..])].into_iter());
+    let mut is_deleted_with = |objects| {
+        publication.set_objects(objects, Allocations::default());
+        let mut writes = publication.writes(UNIX_EPOCH).flatten();
+        writes.any(|write| matches!(write, Write::Delete { key } if key == ADVERTISEMENT_KEY))
+    };
+
+    let mut with_invalid_object = Objects::default();
+    let id = ObjectId::new("CiliumBGPAdvertisement", None, "all");
+    with_invalid_object
+        .invalid_objects
+        .insert(id, "a typo".to_owned());
+
+    assert!(!is_deleted_with(with_invalid_object));
+    assert!(is_deleted_with(Objects::default()));
+}
+
+#[test]
+fn services_stay_routable_while_the_stored_advertisement_cannot_be_read() {
+    let id = ObjectId::new("CiliumBGPAdvertisement", None, "all");
+    let broken_manifest = |objects: &mut Objects| objects.is_complete = false;
+    let invalid_object =
+        |objects: &mut Objects| drop(objects.invalid_objects.insert(id.clone(), String::new()));
+
+    for damage in [&broken_manifest as &dyn Fn(&mut Objects), &invalid_object] {
+        let facts = facts_with_pool(None);
+        let mut declared = objects(&service(json!({"type": "LoadBalancer"}), None).to_string());
+        damage(&mut declared);
+        let completed = complete(&declared, &Allocations::default(), &facts.cidrs);
+
+        let mut publication = Publication::new(facts, RandomState::new());
+        publication.replace_stored([(ADVERTISEMENT_KEY, &b"{}"[..])].into_iter());
+        publication.set_objects(completed.objects, completed.allocations);
+
+        let record = publication
+            .writes(UNIX_EPOCH)
+            .flatten()
+            .find_map(|write| match write {
+                Write::Put { key, value } if key == SERVICE_KEY => {
+                    LocalService::decode(&key, &value).ok()
+                }
+                _ => None,
+            });
+        assert!(record.unwrap().external.routable.is_some());
+    }
+}
