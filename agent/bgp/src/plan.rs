@@ -1,0 +1,117 @@
+//! The sessions that a node should have, and the routes that it should announce in them.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use landbridge_kvstore_schema::{
+    BgpTransport, IpPrefix, NamespacedName, RouteAttributes, RouterAddress,
+};
+
+/// The desired BGP state of a node.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct BgpPlan {
+    pub sessions: BTreeMap<PeerId, PlannedSession>,
+    /// Sentences that explain why configured sessions are missing.
+    pub problems: Vec<String>,
+}
+
+impl BgpPlan {
+    pub fn has_bfd(&self) -> bool {
+        self.sessions
+            .values()
+            .any(|session| session.bfd_interval.is_some())
+    }
+}
+
+/// The settings that determine the two IP addresses of a session.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PeerId {
+    pub router: RouterAddress,
+    /// The source address, which takes precedence over `source_interface`.
+    pub local_address: Option<IpAddr>,
+    pub source_interface: Option<String>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlannedSession {
+    pub settings: SessionSettings,
+    /// The interval of BFD packets, or `None` for a session without BFD.
+    pub bfd_interval: Option<Duration>,
+    pub routes: Arc<Routes>,
+}
+
+/// The settings of a BGP session. A change needs a new connection.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct SessionSettings {
+    pub local_asn: u32,
+    /// The router's AS number. `None` accepts any number.
+    pub router_asn: Option<u32>,
+    /// The node's BGP identifier.
+    pub router_id: Ipv4Addr,
+    /// The address families that the node offers.
+    pub families: Families,
+    pub transport: BgpTransport,
+}
+
+/// A set of address families. BGP uses only their unicast routes.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Families {
+    pub ipv4: bool,
+    pub ipv6: bool,
+}
+
+impl Families {
+    pub const BOTH: Self = Self {
+        ipv4: true,
+        ipv6: true,
+    };
+
+    pub const fn contains(self, prefix: &IpPrefix) -> bool {
+        match prefix {
+            IpPrefix::V4(_) => self.ipv4,
+            IpPrefix::V6(_) => self.ipv6,
+        }
+    }
+
+    #[must_use]
+    pub const fn intersection(self, other: Self) -> Self {
+        Self {
+            ipv4: self.ipv4 && other.ipv4,
+            ipv6: self.ipv6 && other.ipv6,
+        }
+    }
+
+    pub const fn is_empty(self) -> bool {
+        !self.ipv4 && !self.ipv6
+    }
+}
+
+pub type Routes = BTreeMap<IpPrefix, Route>;
+
+/// A route that leads to this node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Route {
+    pub attributes: RouteAttributes,
+    /// Whether routers should use this node only if no other node announces the route.
+    pub is_last_resort: bool,
+    /// What the route is for. It is not sent to the router.
+    pub origin: RouteOrigin,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum RouteOrigin {
+    PodCidr,
+    Service(NamespacedName),
+}
+
+impl fmt::Display for RouteOrigin {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::PodCidr => f.write_str("pod CIDR"),
+            Self::Service(name) => write!(f, "service {name}"),
+        }
+    }
+}
