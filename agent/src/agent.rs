@@ -21,7 +21,9 @@ use crate::node::plan::NodePlan;
 use crate::node::{NodeContext, ReportSections};
 use crate::server::node_api::NodeSocket;
 use crate::status::report::ReportOutlet;
-use crate::{cni, edge, encryption, flows, health, preflight, server, services, status, store};
+use crate::{
+    bgp, cni, edge, encryption, flows, health, preflight, server, services, status, store,
+};
 
 /// How long the setup is retried after the node's network has changed. While an administrator
 /// reconfigures the network, the node may briefly lack an address or a default route.
@@ -123,7 +125,8 @@ async fn start_parts(
     state: StateDir,
     socket: NodeSocket,
 ) -> anyhow::Result<()> {
-    let records = store::start(node, &config.store, config.datapath.has_pinned_objects());
+    let has_kept_datapath = config.datapath.has_pinned_objects();
+    let records = store::start(node, &config.store, has_kept_datapath);
     let probes = health::start(node, &config.health)?;
     let health = probes.results.clone();
     let mut datapath = OpenDatapath::open(node, &config.datapath, netlink, records, health).await?;
@@ -137,6 +140,7 @@ async fn start_parts(
         probes.wireguard,
     )?;
     edge::start(node, &config.edge, &mut datapath)?;
+    let speaker = bgp::start(node, &mut datapath, has_kept_datapath)?;
     cni::installation::start(node, config.cni_dirs.clone(), datapath.view.clone());
 
     let flows = flows::start(node, &config.hubble, &mut datapath)?;
@@ -145,8 +149,12 @@ async fn start_parts(
         latest: watch::Sender::default(),
         is_served: tls.is_some(),
     };
-    let reports = outlet.latest.subscribe();
-    server::start(node, &config.hubble, tls, &datapath, flows.recent, reports).await?;
+    let sources = server::Sources {
+        flows: flows.recent,
+        reports: outlet.latest.subscribe(),
+        speaker,
+    };
+    server::start(node, &config.hubble, tls, &datapath, sources).await?;
     server::start_node_api(node, socket, &datapath, flows.live);
 
     // Start status reporting and the reconciler last. Status reporting publishes what the other

@@ -13,4 +13,5 @@ pub(crate) mod proxy_namespace;
 pub(crate) mod repair_schedule;
 pub(crate) mod routes;
 pub(crate) mod sysctl;
+pub(crate) mod tcp_md5;
 pub(crate) mod tun;

@@ -8,6 +8,7 @@
 //!  store ─┐        ▼ └──────────── flows ◄── events of the BPF programs
 //!         ├──► datapath ─► BPF maps, routes
 //!  health ┘        ├─────► services ─► load balancers, sockets of pods
+//!                  ├─────► bgp ──────► routers
 //!                  ├─────► edge ─────► prefilter
 //!                  ├─────► encryption ─► WireGuard
 //!                  └─────► status ───► store, metrics
@@ -32,6 +33,7 @@ pub mod config;
 
 pub mod server;
 
+mod bgp;
 pub mod cni;
 mod edge;
 mod encryption;

@@ -11,6 +11,7 @@
 //! only `admin-<cluster>` may use the other services. A certificate from this cluster's CA is not
 //! enough, because connected clusters also have such a certificate.
 
+mod bgp;
 mod faults;
 mod health;
 mod load;
@@ -30,6 +31,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use landbridge_agent_mesh::NodeRef;
+use landbridge_api::bgp::bgp_server::BgpServer;
 use landbridge_api::faults::faults_server::FaultsServer;
 use landbridge_api::hubble::observer::observer_server::ObserverServer;
 use landbridge_api::hubble::peer::peer_server::PeerServer;
@@ -55,6 +57,7 @@ use tonic::transport::Server;
 use tonic::{Request, Status};
 use tonic_health::pb::health_server::HealthServer;
 
+use self::bgp::BgpService;
 use self::faults::FaultService;
 use self::health::HealthService;
 use self::load::LoadService;
@@ -62,6 +65,7 @@ use self::maps::MapService;
 use self::preview::PreviewService;
 use self::reports::ReportService;
 use self::trace::TraceService;
+use crate::bgp::SpeakerStatus;
 use crate::datapath::OpenDatapath;
 use crate::datapath::faults::FaultClient;
 use crate::datapath::view::NodeView;
@@ -107,6 +111,13 @@ pub(crate) fn start_node_api(
     });
 }
 
+/// The state of the agent's other parts that the gRPC server offers.
+pub(crate) struct Sources {
+    pub(crate) flows: watch::Receiver<FlowRing>,
+    pub(crate) reports: watch::Receiver<Option<NodeReport>>,
+    pub(crate) speaker: watch::Receiver<SpeakerStatus>,
+}
+
 /// Adds the task that serves the apiserver and Hubble's clients. Without `tls`, port 4244 stays closed.
 ///
 /// # Errors
@@ -116,8 +127,7 @@ pub(crate) async fn start(
     args: &HubbleArgs,
     tls: Option<TlsFiles>,
     datapath: &OpenDatapath,
-    flows: watch::Receiver<FlowRing>,
-    reports: watch::Receiver<Option<NodeReport>>,
+    sources: Sources,
 ) -> anyhow::Result<()> {
     let server = GrpcServer::bind(
         args,
@@ -125,8 +135,7 @@ pub(crate) async fn start(
         node.settings.node_ref(),
         datapath,
         node.pods,
-        flows,
-        reports,
+        sources,
     )
     .await?;
 
@@ -143,6 +152,7 @@ pub(crate) struct GrpcServer {
     faults: FaultClient,
     ring: watch::Receiver<FlowRing>,
     reports: watch::Receiver<Option<NodeReport>>,
+    speaker: watch::Receiver<SpeakerStatus>,
     traffic: TrafficReader,
     traffic_subscribers: TrafficSubscribers,
     connected: Arc<ConnectedSockets>,
@@ -155,7 +165,7 @@ pub(crate) struct GrpcServer {
 
 impl GrpcServer {
     /// Binds Hubble's Unix socket if Hubble is enabled, and the TCP port if `tls` is set. Also
-    /// prepares the traffic statistics that are computed from the flow buffer `ring`.
+    /// prepares the traffic statistics that are computed from the flow buffer.
     ///
     /// # Errors
     /// If a socket is in use.
@@ -165,8 +175,7 @@ impl GrpcServer {
         node: NodeRef,
         datapath: &OpenDatapath,
         pods: PodNetwork,
-        ring: watch::Receiver<FlowRing>,
-        reports: watch::Receiver<Option<NodeReport>>,
+        sources: Sources,
     ) -> anyhow::Result<Self> {
         let socket = if args.is_enabled {
             NodeSocket::bind(&args.hubble_socket).map(Some)
@@ -193,15 +202,19 @@ impl GrpcServer {
                 .chain(view.status().chained_pods.iter().copied())
                 .collect()
         });
-        let (traffic, traffic_subscribers) =
-            TrafficReader::new(ring.clone(), node.cluster.clone(), local_pod_prefixes);
+        let (traffic, traffic_subscribers) = TrafficReader::new(
+            sources.flows.clone(),
+            node.cluster.clone(),
+            local_pod_prefixes,
+        );
 
         Ok(Self {
             node: Arc::new(node),
             view: datapath.view.clone(),
             faults: datapath.faults.clone(),
-            ring,
-            reports,
+            ring: sources.flows,
+            reports: sources.reports,
+            speaker: sources.speaker,
             traffic,
             traffic_subscribers,
             connected: Arc::clone(&datapath.sockets),
@@ -393,8 +406,11 @@ impl GrpcServer {
         let faults = FaultsServer::new(faults).max_decoding_message_size(MAX_REQUEST_BYTES);
         let reports = ReportsServer::new(ReportService(self.reports.clone()))
             .max_decoding_message_size(MAX_REQUEST_BYTES);
+        let bgp = BgpServer::new(BgpService(self.speaker.clone()))
+            .max_decoding_message_size(MAX_REQUEST_BYTES);
 
         routes
+            .add_service(InterceptedService::new(bgp, authorize.clone()))
             .add_service(InterceptedService::new(trace, authorize.clone()))
             .add_service(InterceptedService::new(maps, authorize.clone()))
             .add_service(InterceptedService::new(reports, authorize.clone()))

@@ -3,6 +3,7 @@
 mod address_names;
 mod apply;
 mod authentication;
+mod bgp;
 mod block_users;
 mod changes;
 mod edge;
@@ -33,6 +34,7 @@ use landbridge_kvstore_schema::{
 };
 
 use crate::announcement::announcing_node::{Announcements, Gateways};
+use crate::announcement::bgp::BgpConfig;
 use crate::forwarding::ForwardedRoutes;
 use crate::nodes::ipcache::Ipcache;
 use crate::nodes::numbers::NodeNumbers;
@@ -144,6 +146,7 @@ struct StoreRecords {
     api_servers: Vec<IpAddr>,
     /// The CIDRs of all `Prefilter` objects.
     prefilters: PrefilterLists,
+    bgp: BgpConfig,
     /// The Gateways, routes and certificates.
     routing: Arc<Routing>,
     /// The nodes whose agents are running and serve Gateways.
@@ -169,6 +172,7 @@ impl StoreRecords {
             load_balancer_pool: Vec::new(),
             api_servers: Vec::new(),
             prefilters: PrefilterLists::new(),
+            bgp: BgpConfig::default(),
             routing: Arc::default(),
             gateway_leases: BTreeSet::new(),
             rejected: BTreeMap::new(),
@@ -737,15 +741,18 @@ impl Mesh {
     pub fn announcements(&self) -> Option<Announcements> {
         let topology = self.caches.last_topology.as_ref()?;
         let no_peers = BTreeMap::new();
-        let gateways = Gateways {
+        Some(
+            self.service_parts(topology, &no_peers)
+                .announcements(&self.records.services, &self.gateways()),
+        )
+    }
+
+    fn gateways(&self) -> Gateways<'_> {
+        Gateways {
             services: self.records.routing.gateway_services().collect(),
             nodes_with_agent: &self.records.gateway_leases,
             endpoints: &self.observed.endpoints,
-        };
-        Some(
-            self.service_parts(topology, &no_peers)
-                .announcements(&self.records.services, &gateways),
-        )
+        }
     }
 
     /// Returns how many low bits of a security identity precede the bits that hold the cluster ID.

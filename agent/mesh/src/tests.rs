@@ -4,6 +4,7 @@ mod address_names;
 mod aliases;
 mod announced_addresses;
 mod authentication;
+mod bgp;
 mod changes;
 mod consistent_hashing;
 mod encryption;

@@ -722,6 +722,11 @@ impl Reconciler {
             PassScope::Everything => self.write_all_routes().await,
         }
 
+        // Routers may send traffic at once, so they get the routes after the node has its own.
+        if scope != PassScope::Entries {
+            self.publish_bgp_plan();
+        }
+
         let awaits_larger_maps = self.datapath.is_growing() && self.datapath.has_failed_writes();
         send_if_changed(&self.plan.awaits_larger_maps, awaits_larger_maps);
 
@@ -768,6 +773,18 @@ impl Reconciler {
             }
         }
         send_if_changed(&self.plan.needed_nodes, nodes);
+    }
+
+    fn publish_bgp_plan(&mut self) {
+        let Some(plan) = self.mesh.bgp_plan() else {
+            return;
+        };
+
+        if !self.datapath.set_bfd_program(plan.has_bfd()) {
+            self.is_dirty = true;
+            self.mesh.recompute();
+        }
+        send_if_changed(&self.plan.bgp, Some(plan));
     }
 
     fn publish_encryption_plan(&self) {

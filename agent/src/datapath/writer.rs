@@ -71,6 +71,8 @@ pub(crate) struct DatapathWriter {
     /// encryption.
     is_guarded: bool,
     queues: Queues,
+    /// Whether the program that answers BFD packets is attached, or `None` if that is unknown.
+    has_bfd_program: Option<bool>,
 }
 
 /// Statistics about the BPF datapath, such as the number of dropped packets and how full the maps
@@ -133,6 +135,7 @@ impl DatapathWriter {
             relabelled_pruned_at: Instant::now(),
             failed_writes: 0,
             is_guarded: false,
+            has_bfd_program: None,
             queues: Queues::new(has_pacing),
         })
     }
@@ -268,6 +271,30 @@ impl DatapathWriter {
                 "cannot update the BPF programs for the host firewall, encryption or aliases, retrying"
             );
         }
+        attached.is_ok()
+    }
+
+    /// Attaches or detaches the program that answers BFD packets while the agent is away. Returns
+    /// whether this succeeded.
+    pub(crate) fn set_bfd_program(&mut self, is_needed: bool) -> bool {
+        if self.has_bfd_program == Some(is_needed) {
+            return true;
+        }
+
+        let mut interfaces = Vec::new();
+        if is_needed {
+            let ethernet_uplinks = self.uplinks.iter().filter(|uplink| uplink.is_ethernet);
+            interfaces.extend(ethernet_uplinks.map(|uplink| uplink.name.clone()));
+        }
+
+        let attached = block_in_place(|| self.maps.datapath.set_bfd_interfaces(&interfaces));
+        if let Err(error) = &attached {
+            warn!(
+                error = chain(error),
+                "cannot update the BPF program for BFD, retrying"
+            );
+        }
+        self.has_bfd_program = attached.is_ok().then_some(is_needed);
         attached.is_ok()
     }
 

@@ -10,6 +10,7 @@ use landbridge_agent_mesh::{
     ClaimKind, EncryptionPlan, HealthCheck, LinkCut, NodeRef, Prefilter, ReturnProbe, SlowStarts,
     WantedCertificates,
 };
+use landbridge_bgp::BgpPlan;
 use landbridge_kvstore_schema::{NodeEpochs, NodeGateways, PodSelection};
 use tokio::sync::watch;
 
@@ -29,6 +30,7 @@ pub(crate) struct NodePlan {
     pub(crate) awaits_larger_maps: watch::Sender<bool>,
     pub(crate) health_checks: watch::Sender<HealthChecks>,
     pub(crate) announced_addresses: watch::Sender<WantedAddresses>,
+    pub(crate) bgp: watch::Sender<Option<BgpPlan>>,
     /// The backends that have recently become healthy and still get reduced traffic (slow start).
     /// The initial value is what the agent saved before it restarted.
     pub(crate) slow_starts: watch::Sender<SlowStarts>,

@@ -12,8 +12,8 @@ use landbridge_daemon::metrics::metrics::counter::ConstCounter;
 use landbridge_daemon::metrics::metrics::gauge::ConstGauge;
 use landbridge_daemon::metrics::{Unit, encode_certificates, encode_samples};
 use landbridge_kvstore_schema::{
-    ClusterName, ConnectErrors, EdgeReport, EncryptionReport, NamespacedName, NodeReport,
-    PathFault, PathReport,
+    BgpSessionReport, ClusterName, ConnectErrors, EdgeReport, EncryptionReport, NamespacedName,
+    NodeReport, PathFault, PathReport,
 };
 use tokio::sync::watch;
 
@@ -100,6 +100,57 @@ fn encode_status(encoder: &mut DescriptorEncoder<'_>, status: &SyncStatus) -> fm
         help,
         Some(&Unit::Seconds),
         age,
+    )
+}
+
+/// Encodes the state of the sessions with each router.
+fn encode_bgp(encoder: &mut DescriptorEncoder<'_>, sessions: &[BgpSessionReport]) -> fmt::Result {
+    let labels = |session: &BgpSessionReport| [("router", session.router.clone())];
+
+    let states = sessions.iter().map(|session| {
+        (
+            labels(session),
+            ConstGauge::new(i64::from(session.is_established)),
+        )
+    });
+    let help = "Whether the BGP session with a router is established";
+    encode_samples(
+        encoder,
+        "landbridge_agent_bgp_session_up",
+        help,
+        None,
+        states,
+    )?;
+
+    let routes = sessions
+        .iter()
+        .map(|session| (labels(session), ConstGauge::new(i64::from(session.routes))));
+    let help = "Routes that the node announces to a router";
+    encode_samples(encoder, "landbridge_agent_bgp_routes", help, None, routes)?;
+
+    let failures = sessions
+        .iter()
+        .map(|session| (labels(session), ConstCounter::new(session.failures)));
+    let help = "Established BGP sessions that have ended with an error";
+    encode_samples(
+        encoder,
+        "landbridge_agent_bgp_session_failures",
+        help,
+        None,
+        failures,
+    )?;
+
+    let bfd_states = sessions.iter().filter_map(|session| {
+        let is_up = session.is_bfd_up?;
+        Some((labels(session), ConstGauge::new(i64::from(is_up))))
+    });
+    let help = "Whether the BFD session with a router is up, if BFD is configured";
+    encode_samples(
+        encoder,
+        "landbridge_agent_bfd_session_up",
+        help,
+        None,
+        bfd_states,
     )
 }
 
@@ -252,6 +303,7 @@ fn encode_report(
     encode_failovers(encoder, report)?;
     encode_encryption(encoder, &report.encryption)?;
     encode_edge(encoder, &report.edge)?;
+    encode_bgp(encoder, &report.bgp_sessions)?;
     encode_crashes(encoder, report)?;
 
     let certificates = [

@@ -41,6 +41,17 @@ pub(crate) struct Gateways<'a> {
     pub(crate) endpoints: &'a BTreeMap<IpAddr, LocalEndpoint>,
 }
 
+impl Gateways<'_> {
+    /// Whether a service belongs to a Gateway, and none of its backends is running on this node.
+    ///
+    /// The store alone cannot tell: if the agent and the proxy have died, it still lists the backend
+    /// that vanished with the proxy's network namespace.
+    pub(super) fn lacks_own_backend(&self, name: &NamespacedName, service: &LocalService) -> bool {
+        let is_own_backend = |(address, _): (&IpAddr, _)| self.endpoints.contains_key(address);
+        self.services.contains(name) && !service.all_backends().any(is_own_backend)
+    }
+}
+
 /// Who announces the load balancer addresses of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Announcements {
@@ -78,20 +89,11 @@ impl Services<'_> {
 
         let mut announcements = Announcements::default();
         for (name, service) in services {
-            if service.external.announced.is_empty() {
+            if service.external.announced.is_empty() || gateways.lacks_own_backend(name, service) {
                 continue;
             }
+
             let is_gateway = gateways.services.contains(name);
-
-            // Do not announce a Gateway's address unless one of its backends is running on this
-            // node. The store alone cannot tell: if the agent and the proxy have died, it still
-            // lists the backend that vanished with the proxy's network namespace.
-            let is_own_backend =
-                |(address, _): (&IpAddr, _)| gateways.endpoints.contains_key(address);
-            if is_gateway && !service.all_backends().any(is_own_backend) {
-                continue;
-            }
-
             let candidates = self.candidates_for_addresses(name, service);
             for &address in &service.external.announced {
                 let owner = best_node(&candidates, address, |_| true);
@@ -133,7 +135,6 @@ impl Services<'_> {
     ) -> Vec<(&NodeRef, Rank)> {
         let backends =
             (service.external.traffic == TrafficPolicy::Local).then(|| self.backend_nodes(service));
-        let cluster = &self.local.cluster;
         let nodes = self
             .topology
             .local_nodes()
@@ -146,21 +147,30 @@ impl Services<'_> {
             };
             let is_unreachable =
                 !self.local.is_this_node(node) && !self.reachability.is_reachable(node);
-            let is_drained = self.traffic.share(name, cluster, Some(&node.node)) == 0;
-            let record = self.own.original_node(&node.node);
-            let is_excluded = record.is_some_and(|record| record.labels.contains_key(EXCLUDED));
             Some(Rank {
                 is_unreachable,
                 has_no_ready_backend,
-                is_drained,
-                is_excluded,
+                is_drained: self.is_drained_for(name, node),
+                is_excluded: self.is_excluded_from_load_balancers(node),
             })
         };
         nodes.filter_map(|node| Some((node, rank(node)?))).collect()
     }
 
+    /// Whether an operator has drained a node of this cluster, or the service or the whole cluster.
+    pub(super) fn is_drained_for(&self, service: &NamespacedName, node: &NodeRef) -> bool {
+        self.traffic
+            .share(service, &self.local.cluster, Some(&node.node))
+            == 0
+    }
+
+    pub(super) fn is_excluded_from_load_balancers(&self, node: &NodeRef) -> bool {
+        let record = self.own.original_node(&node.node);
+        record.is_some_and(|record| record.labels.contains_key(EXCLUDED))
+    }
+
     /// Returns the nodes with backends of a service, and whether each node has a ready backend.
-    fn backend_nodes(&self, service: &LocalService) -> BTreeMap<NodeRef, bool> {
+    pub(super) fn backend_nodes(&self, service: &LocalService) -> BTreeMap<NodeRef, bool> {
         let mut nodes = BTreeMap::new();
         for (address, backend) in service.all_backends() {
             let is_used = backend.ready || (backend.serving && backend.terminating);

@@ -320,6 +320,7 @@ impl Mesh {
                 self.apply_authentication_rules(&cluster_in_key(key, peer)?, key, value)
             }
             ["prefilters", name] => self.apply_prefilter(name, key, value),
+            ["bgp", folder, name] => self.apply_bgp(folder, name, key, value),
             ["routing", ..] => self.apply_routing(key, value),
             ["pods", namespace, name] => {
                 self.apply_pod(&object_in_key(key, namespace, name)?, key, value)

@@ -36,6 +36,10 @@ use crate::{NodeRef, PathQuality, Reachability};
 
 /// The inputs that have changed since the map contents were last computed.
 #[derive(Clone, Debug, Default)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "the inputs change independently"
+)]
 pub(super) struct Changes {
     /// The other nodes whose store records have changed since the last map update.
     pub(super) nodes: BTreeSet<NodeRef>,
@@ -53,6 +57,8 @@ pub(super) struct Changes {
     pub(super) moved: BTreeSet<IpPrefix>,
     /// The load balancer addresses that nodes have started or stopped announcing.
     pub(super) announced: BTreeSet<IpAddr>,
+    /// Whether the BGP configuration, or a service that BGP may announce, has changed.
+    pub(super) bgp: bool,
     pub(super) services: BTreeSet<NamespacedName>,
     /// The previous definitions of the services in which more than the backends has changed. The
     /// value is `None` for a new service.
@@ -346,6 +352,7 @@ impl Mesh {
         changes
             .announced
             .extend(&announced(old_service) ^ &announced(new_service));
+        changes.bgp |= old_service.is_some_and(|service| service.external.routable.is_some());
 
         // If the service has changed in anything other than its backends, remember its old
         // definition, which describes the entries that are still in the BPF maps.

@@ -302,6 +302,7 @@ impl Mesh {
             || changes.policies
             || changes.all_services
             || changes.local_health
+            || changes.bgp
             || !changes.announced.is_empty()
             || services.any(depends_on_local_backends);
         if has_parts {
@@ -661,5 +662,8 @@ impl Mesh {
 /// Whether a service has a health check or announced addresses, both of which depend on the nodes
 /// that its backends run on.
 fn depends_on_local_backends(service: &LocalService) -> bool {
-    service.external.health_check_port.is_some() || !service.external.announced.is_empty()
+    let external = &service.external;
+    external.health_check_port.is_some()
+        || !external.announced.is_empty()
+        || external.routable.is_some()
 }

@@ -1,0 +1,369 @@
+//! Decides which BGP sessions this node has, and which routes it announces in them.
+//!
+//! | route | announced |
+//! |---|---|
+//! | the node's pod CIDRs | always, also while the node is drained |
+//! | an address of a service | always, because every node can forward to every backend |
+//! | the same, with the traffic policy `Local`, or of a Gateway | while the node has a backend |
+//!
+//! A service's route is only a last resort if the node is drained, is excluded from load balancers,
+//! or has only terminating backends. It is not withdrawn, so that it works if no other node is left.
+
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use landbridge_bgp::{
+    BgpPlan, Families, PeerId, PlannedSession, Route, RouteOrigin, Routes, SessionSettings,
+};
+use landbridge_kvstore_schema::{
+    AdvertisedAddresses, BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig, BgpInstance,
+    BgpInstanceOverride, BgpNodeOverride, BgpPeer, BgpPeerConfig, BgpRecordKind, IpPrefix,
+    LandbridgeRecord, LocalService, NamespacedName, ObjectName, RecordError, RoutableService,
+    Selector, TrafficPolicy,
+};
+
+use super::announcing_node::Gateways;
+use crate::names::NodeRef;
+use crate::policy::hash;
+use crate::services::Services;
+
+/// The records of the cluster's BGP configuration, by name.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct BgpConfig {
+    cluster_configs: BTreeMap<ObjectName, BgpClusterConfig>,
+    peer_configs: BTreeMap<ObjectName, BgpPeerConfig>,
+    advertisements: BTreeMap<ObjectName, BgpAdvertisement>,
+    node_overrides: BTreeMap<ObjectName, BgpNodeOverride>,
+}
+
+/// What the choice of sessions and routes depends on, apart from the configuration.
+pub(crate) struct Speaker<'a> {
+    pub(crate) name: &'a NodeRef,
+    pub(crate) labels: &'a BTreeMap<String, String>,
+    pub(crate) ipv4: Option<Ipv4Addr>,
+    pub(crate) pod_cidrs: Vec<IpPrefix>,
+    pub(crate) services: Vec<ServedService<'a>>,
+}
+
+/// A service with addresses that BGP may announce.
+pub(crate) struct ServedService<'a> {
+    name: &'a NamespacedName,
+    routable: &'a RoutableService,
+    /// How well the node serves the service's load balancer IPs and external IPs.
+    external: Fitness,
+    /// How well the node serves the service's cluster IPs.
+    internal: Fitness,
+}
+
+/// How well a node is suited to get the traffic of an address. Later variants are better.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Fitness {
+    Unable,
+    LastResort,
+    Good,
+}
+
+impl BgpConfig {
+    /// Applies a change of a record. An unreadable record leaves the previous version in use.
+    pub(crate) fn apply(
+        &mut self,
+        kind: BgpRecordKind,
+        name: ObjectName,
+        key: &str,
+        value: Option<&[u8]>,
+    ) -> Result<(), RecordError> {
+        match kind {
+            BgpRecordKind::ClusterConfig => set(&mut self.cluster_configs, name, key, value),
+            BgpRecordKind::PeerConfig => set(&mut self.peer_configs, name, key, value),
+            BgpRecordKind::Advertisement => set(&mut self.advertisements, name, key, value),
+            BgpRecordKind::NodeOverride => set(&mut self.node_overrides, name, key, value),
+        }
+    }
+
+    pub(crate) fn selects_node(&self, labels: &BTreeMap<String, String>) -> bool {
+        self.instances_of(labels).next().is_some()
+    }
+
+    /// Returns the sessions of all cluster configs that select the node.
+    pub(crate) fn plan(&self, speaker: &Speaker<'_>) -> BgpPlan {
+        let node_override = self.node_overrides.get(&speaker.name.node);
+        let no_override = BgpInstanceOverride::default();
+
+        let mut plan = BgpPlan::default();
+
+        for instance in self.instances_of(speaker.labels) {
+            let overrides = node_override
+                .and_then(|node| node.instances.get(&instance.name))
+                .unwrap_or(&no_override);
+
+            for peer in &instance.peers {
+                let router = peer.address;
+                if plan.sessions.keys().any(|id| id.router == router) {
+                    plan.problems.push(format!(
+                        "router {router} is configured twice, and only the first entry is used; let only one \
+                         CiliumBGPClusterConfig or the chart's values list it for this node"
+                    ));
+                    continue;
+                }
+
+                match self.plan_session(speaker, instance, overrides, peer) {
+                    Ok((id, session)) => {
+                        plan.sessions.insert(id, session);
+                    }
+                    Err(reason) => plan
+                        .problems
+                        .push(format!("there is no BGP session with {router}: {reason}")),
+                }
+            }
+        }
+        plan
+    }
+
+    fn instances_of<'a>(
+        &'a self,
+        node_labels: &'a BTreeMap<String, String>,
+    ) -> impl Iterator<Item = &'a BgpInstance> {
+        self.cluster_configs
+            .values()
+            .filter(|config| config.node_selector.selects_object(node_labels))
+            .flat_map(|config| &config.instances)
+    }
+
+    /// Returns the session with one router, or the reason why there can be none.
+    fn plan_session(
+        &self,
+        speaker: &Speaker<'_>,
+        instance: &BgpInstance,
+        overrides: &BgpInstanceOverride,
+        peer: &BgpPeer,
+    ) -> Result<(PeerId, PlannedSession), String> {
+        let local_asn = overrides.local_asn.or(instance.local_asn).ok_or_else(|| {
+            format!(
+                "instance {:?} has no AS number; set its localASN",
+                instance.name
+            )
+        })?;
+
+        let default_config = BgpPeerConfig::default();
+        let config = match &peer.config {
+            None => &default_config,
+            Some(name) => self.peer_configs.get(name).ok_or_else(|| {
+                format!(
+                    "its CiliumBGPPeerConfig {name} is missing, is invalid or lacks its password"
+                )
+            })?,
+        };
+
+        let advertised_families = Families {
+            ipv4: config.ipv4_advertisements.is_some(),
+            ipv6: config.ipv6_advertisements.is_some(),
+        };
+        let settings = SessionSettings {
+            local_asn,
+            router_asn: peer.asn,
+            router_id: overrides
+                .router_id
+                .unwrap_or_else(|| speaker.default_router_id()),
+            families: if advertised_families.is_empty() {
+                Families::BOTH
+            } else {
+                advertised_families
+            },
+            transport: config.transport.clone(),
+        };
+
+        let id = PeerId {
+            router: peer.address,
+            local_address: overrides.local_addresses.get(&peer.name).copied(),
+            source_interface: config.transport.source_interface.clone(),
+        };
+        let session = PlannedSession {
+            settings,
+            bfd_interval: config
+                .bfd_interval_ms
+                .map(|millis| Duration::from_millis(millis.into())),
+            routes: Arc::new(self.routes(speaker, config)),
+        };
+        Ok((id, session))
+    }
+
+    /// Returns the routes of all advertisements that `config` selects.
+    fn routes(&self, speaker: &Speaker<'_>, config: &BgpPeerConfig) -> Routes {
+        let mut routes = Routes::new();
+        for advertisement in self.advertisements.values() {
+            let selects = |selector: &Option<Selector>| {
+                selector
+                    .as_ref()
+                    .is_some_and(|selector| selector.selects_object(&advertisement.labels))
+            };
+            let families = Families {
+                ipv4: selects(&config.ipv4_advertisements),
+                ipv6: selects(&config.ipv6_advertisements),
+            };
+
+            for entry in &advertisement.entries {
+                for (prefix, route) in speaker.routes_of(entry) {
+                    if families.contains(&prefix) {
+                        merge(&mut routes, prefix, route);
+                    }
+                }
+            }
+        }
+        routes
+    }
+}
+
+fn set<T: LandbridgeRecord>(
+    records: &mut BTreeMap<ObjectName, T>,
+    name: ObjectName,
+    key: &str,
+    value: Option<&[u8]>,
+) -> Result<(), RecordError> {
+    match value {
+        Some(value) => records.insert(name, T::decode(key, value)?),
+        None => records.remove(&name),
+    };
+    Ok(())
+}
+
+/// Adds a route. If several entries announce a prefix, it gets all their communities and the
+/// highest local preference, as in Cilium.
+fn merge(routes: &mut Routes, prefix: IpPrefix, route: Route) {
+    match routes.entry(prefix) {
+        Entry::Vacant(entry) => {
+            entry.insert(route);
+        }
+        Entry::Occupied(entry) => {
+            let merged = entry.into_mut();
+            merged.is_last_resort &= route.is_last_resort;
+
+            let attributes = &mut merged.attributes;
+            attributes.communities.extend(route.attributes.communities);
+            attributes.local_preference = attributes
+                .local_preference
+                .max(route.attributes.local_preference);
+        }
+    }
+}
+
+impl Speaker<'_> {
+    /// Returns the node's IPv4 address. A node without one gets a stable ID from its name.
+    fn default_router_id(&self) -> Ipv4Addr {
+        self.ipv4.unwrap_or_else(|| {
+            // Some routers require an ID that looks like a unicast address.
+            let [_, second, third, fourth] = hash(self.name.to_string().as_bytes()).to_be_bytes();
+            Ipv4Addr::new(10, second, third, fourth)
+        })
+    }
+
+    /// Returns the routes that one entry of an advertisement asks this node to announce.
+    fn routes_of(&self, entry: &BgpAdvertisementEntry) -> Vec<(IpPrefix, Route)> {
+        let route = |origin, fitness| Route {
+            attributes: entry.attributes.clone(),
+            is_last_resort: fitness == Fitness::LastResort,
+            origin,
+        };
+
+        if entry.addresses == AdvertisedAddresses::PodCidrs {
+            let cidrs = self.pod_cidrs.iter();
+            return cidrs
+                .map(|cidr| (*cidr, route(RouteOrigin::PodCidr, Fitness::Good)))
+                .collect();
+        }
+
+        let mut routes = Vec::new();
+        for service in &self.services {
+            let Some((addresses, fitness)) = service.selected_by(&entry.addresses) else {
+                continue;
+            };
+            for address in addresses {
+                let origin = RouteOrigin::Service(service.name.clone());
+                routes.push((IpPrefix::host(*address), route(origin, fitness)));
+            }
+        }
+        routes
+    }
+}
+
+impl ServedService<'_> {
+    /// Returns the addresses that `advertised` selects, unless this node cannot serve them.
+    fn selected_by(
+        &self,
+        advertised: &AdvertisedAddresses,
+    ) -> Option<(&BTreeSet<IpAddr>, Fitness)> {
+        let routable = self.routable;
+        let (selector, addresses, fitness) = match advertised {
+            AdvertisedAddresses::PodCidrs => return None,
+            AdvertisedAddresses::LoadBalancerIps(selector) => {
+                (selector, &routable.load_balancer_ips, self.external)
+            }
+            AdvertisedAddresses::ExternalIps(selector) => {
+                (selector, &routable.external_ips, self.external)
+            }
+            AdvertisedAddresses::ClusterIps(selector) => {
+                (selector, &routable.cluster_ips, self.internal)
+            }
+        };
+
+        let is_announced = fitness != Fitness::Unable && selector.selects_object(&routable.labels);
+        is_announced.then_some((addresses, fitness))
+    }
+}
+
+impl Services<'_> {
+    /// Returns the services that BGP may announce, with how well `node` serves them.
+    pub(crate) fn served_services<'a>(
+        &self,
+        node: &NodeRef,
+        services: &'a BTreeMap<NamespacedName, LocalService>,
+        gateways: &Gateways<'_>,
+    ) -> Vec<ServedService<'a>> {
+        let is_excluded = self.is_excluded_from_load_balancers(node);
+
+        let mut served = Vec::new();
+        for (name, service) in services {
+            let Some(routable) = &service.external.routable else {
+                continue;
+            };
+
+            let best_fitness = if gateways.lacks_own_backend(name, service) {
+                Fitness::Unable
+            } else if is_excluded || self.is_drained_for(name, node) {
+                Fitness::LastResort
+            } else {
+                Fitness::Good
+            };
+            let fitness =
+                |policy| best_fitness.min(self.fitness_of_backends(node, service, policy));
+
+            served.push(ServedService {
+                name,
+                routable,
+                external: fitness(service.external.traffic),
+                internal: fitness(service.traffic),
+            });
+        }
+        served
+    }
+
+    fn fitness_of_backends(
+        &self,
+        node: &NodeRef,
+        service: &LocalService,
+        policy: TrafficPolicy,
+    ) -> Fitness {
+        if policy == TrafficPolicy::Cluster {
+            return Fitness::Good;
+        }
+
+        let has_ready_backend = self.backend_nodes(service).get(node).copied();
+        match has_ready_backend {
+            Some(true) => Fitness::Good,
+            Some(false) => Fitness::LastResort,
+            None => Fitness::Unable,
+        }
+    }
+}

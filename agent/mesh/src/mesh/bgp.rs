@@ -1,0 +1,77 @@
+//! The BGP records of the cluster, and the plan that follows from them for this node.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use landbridge_bgp::BgpPlan;
+use landbridge_kvstore_schema::{BgpRecordKind, ObjectName};
+
+use super::{Mesh, OtherCni};
+use crate::ApplyError;
+use crate::announcement::bgp::Speaker;
+
+impl Mesh {
+    /// Returns this node's BGP sessions and routes. Returns `None` while the node cannot know them,
+    /// in which case routers should keep what they have.
+    pub fn bgp_plan(&self) -> Option<BgpPlan> {
+        let topology = self.caches.last_topology.as_ref()?;
+
+        // A deleted node withdraws its routes, because another node may get its pod CIDRs.
+        let Some(record) = self.own_node() else {
+            return Some(BgpPlan::default());
+        };
+        if !self.records.bgp.selects_node(&record.labels) {
+            return Some(BgpPlan::default());
+        }
+        if self.settings.other_cni == OtherCni::Chained {
+            let problem = "BGP is off, because behind another CNI the node serves no external clients; use that CNI's BGP";
+            return Some(BgpPlan {
+                problems: vec![problem.to_owned()],
+                ..BgpPlan::default()
+            });
+        }
+
+        let node = self.this_node()?;
+        let ipv4 = node.underlay_addresses().find_map(|address| match address {
+            IpAddr::V4(ipv4) => Some(ipv4),
+            IpAddr::V6(_) => None,
+        });
+
+        let no_peers = BTreeMap::new();
+        let services = self.service_parts(topology, &no_peers).served_services(
+            &node.name,
+            &self.records.services,
+            &self.gateways(),
+        );
+
+        Some(self.records.bgp.plan(&Speaker {
+            name: &node.name,
+            labels: &record.labels,
+            ipv4,
+            pod_cidrs: record.pod_cidrs().collect(),
+            services,
+        }))
+    }
+
+    /// Applies a change to the record `landbridge/local/bgp/<folder>/<name>`.
+    pub(super) fn apply_bgp(
+        &mut self,
+        folder: &str,
+        name: &str,
+        key: &str,
+        value: Option<&[u8]>,
+    ) -> Result<(), ApplyError> {
+        let Some(kind) = BgpRecordKind::in_folder(folder) else {
+            return Ok(());
+        };
+        let name = ObjectName::new(name).map_err(|_| ApplyError::Name {
+            key: key.to_owned(),
+            part: "object",
+        })?;
+
+        if let Some(changes) = &mut self.changes {
+            changes.bgp = true;
+        }
+        Ok(self.records.bgp.apply(kind, name, key, value)?)
+    }
+}

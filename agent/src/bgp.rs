@@ -1,0 +1,176 @@
+//! The BGP speaker, which announces load balancer addresses and pod CIDRs to routers.
+//!
+//! ```text
+//! reconciler ─ BgpPlan ─► Speaker ─► one Peer for each router ─┬─► connection: BGP over TCP
+//!                                        │                     └─► liveness: BFD over UDP
+//!                       report, metrics ◄┘ PeerStatus                 └─► BFD_SESSIONS map
+//! ```
+//!
+//! - The speaker connects only when it knows all of its routes, and the BPF maps have been written.
+//! - When the agent stops, the connections just close. Routers then keep the routes (graceful
+//!   restart), and the datapath answers their BFD packets until the next agent takes over.
+//! - The protocols are in the crate `landbridge-bgp`, and the plan comes from `agent/mesh`.
+
+mod connection;
+mod endpoints;
+mod liveness;
+mod peer;
+mod stand_in;
+mod status;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context as _;
+use landbridge_bgp::{BgpPlan, PeerId, PlannedSession, Restart};
+use landbridge_daemon::task_output;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, interval_at};
+use tokio_util::sync::CancellationToken;
+use tracing::{Instrument as _, info_span};
+
+use self::peer::Peer;
+use self::stand_in::StandIns;
+pub(crate) use self::status::SpeakerStatus;
+use crate::datapath::OpenDatapath;
+use crate::node::NodeContext;
+
+/// How often the datapath's entries for BFD sessions that no longer exist are removed.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What the sessions with all routers share.
+struct Shared {
+    stand_ins: StandIns,
+    status: watch::Sender<SpeakerStatus>,
+    /// The interfaces on which the datapath can answer BFD packets.
+    ethernet_uplinks: BTreeSet<u32>,
+}
+
+/// The means to change and to end a running peer.
+struct PeerControl {
+    desired: watch::Sender<PlannedSession>,
+    /// Makes the peer withdraw its routes. Merely dropping this struct must not do that, because it
+    /// is also dropped when the agent stops.
+    removal: CancellationToken,
+}
+
+struct Speaker {
+    shared: Arc<Shared>,
+    plan: watch::Receiver<Option<BgpPlan>>,
+    /// What the first session with a router says about this node.
+    restart: Restart,
+    peers: BTreeMap<PeerId, PeerControl>,
+    /// The peers that are saying goodbye. A successor waits, so that only one uses their addresses.
+    ending: BTreeSet<PeerId>,
+    tasks: JoinSet<PeerId>,
+}
+
+/// Adds the speaker's task, its section of the node report and its problems. `has_kept_datapath`
+/// says whether an earlier agent's programs were still forwarding when this agent started.
+///
+/// # Errors
+/// If another part of the agent has taken the map of BFD sessions.
+pub(crate) fn start(
+    node: &mut NodeContext<'_>,
+    datapath: &mut OpenDatapath,
+    has_kept_datapath: bool,
+) -> anyhow::Result<watch::Receiver<SpeakerStatus>> {
+    let bfd_sessions = datapath
+        .maps
+        .take_bfd_sessions()
+        .context("bug: the map of BFD sessions was already taken")?;
+    let ethernet_uplinks = node.uplinks.iter().filter(|uplink| uplink.is_ethernet);
+    let shared = Shared {
+        stand_ins: StandIns::new(bfd_sessions),
+        status: watch::Sender::default(),
+        ethernet_uplinks: ethernet_uplinks.map(|uplink| uplink.index).collect(),
+    };
+
+    let status = shared.status.subscribe();
+    node.report
+        .follow(status.clone(), |report, status| status.add_to(report));
+
+    let speaker = Speaker {
+        shared: Arc::new(shared),
+        plan: node.plan.bgp.subscribe(),
+        restart: if has_kept_datapath {
+            Restart::Agent
+        } else {
+            Restart::Datapath
+        },
+        peers: BTreeMap::new(),
+        ending: BTreeSet::new(),
+        tasks: JoinSet::new(),
+    };
+    node.tasks.add("BGP speaker", speaker.run());
+    Ok(status)
+}
+
+impl Speaker {
+    async fn run(mut self) -> anyhow::Result<()> {
+        // Until there is a plan, nobody knows which of the previous agent's sessions are needed.
+        if self.plan.wait_for(Option::is_some).await.is_err() {
+            return std::future::pending().await;
+        }
+        let mut sweeps = interval_at(Instant::now() + SWEEP_INTERVAL, SWEEP_INTERVAL);
+
+        loop {
+            self.follow_plan();
+
+            tokio::select! {
+                Ok(()) = self.plan.changed() => {}
+                Some(ended) = self.tasks.join_next() => {
+                    let id = task_output(ended).await;
+                    self.ending.remove(&id);
+                    self.shared.status.send_modify(|status| drop(status.peers.remove(&id)));
+                }
+                _ = sweeps.tick() => self.shared.stand_ins.remove_abandoned(SWEEP_INTERVAL),
+            }
+        }
+    }
+
+    /// Starts, updates and ends peers, so that they match the latest plan.
+    fn follow_plan(&mut self) {
+        let plan = self.plan.borrow_and_update().clone().unwrap_or_default();
+
+        let removed = self
+            .peers
+            .extract_if(.., |id, _| !plan.sessions.contains_key(id));
+        for (id, control) in removed {
+            control.removal.cancel();
+            self.ending.insert(id);
+        }
+
+        for (id, session) in plan.sessions {
+            if let Some(control) = self.peers.get(&id) {
+                control.desired.send_if_modified(|current| {
+                    let is_different = *current != session;
+                    if is_different {
+                        *current = session;
+                    }
+                    is_different
+                });
+            } else if self.ending.iter().all(|ending| ending.router != id.router) {
+                self.start_peer(id, session);
+            }
+        }
+
+        self.shared
+            .status
+            .send_modify(|status| status.plan_problems = plan.problems);
+    }
+
+    fn start_peer(&mut self, id: PeerId, session: PlannedSession) {
+        let control = PeerControl {
+            desired: watch::Sender::new(session),
+            removal: CancellationToken::new(),
+        };
+        let span = info_span!("bgp", router = %id.router);
+        let peer = Peer::new(id.clone(), Arc::clone(&self.shared), &control);
+
+        self.tasks.spawn(peer.run(self.restart).instrument(span));
+        self.peers.insert(id, control);
+    }
+}
