@@ -1,5 +1,6 @@
 //! One module for each subcommand.
 
+pub(crate) mod bgp;
 pub(crate) mod bpf;
 pub(crate) mod certs;
 pub(crate) mod check;

@@ -56,6 +56,7 @@ const GROUPS: [Group; 7] = [
             "explain",
             "connectivity",
             "bpf",
+            "bgp",
             "prune",
             "report",
         ],

@@ -21,7 +21,7 @@ use landbridge_daemon::name_service;
 use landbridge_output::{OutputArgs, print_error};
 
 use crate::commands::{
-    bpf, certs, check, connect, connectivity, demo, disconnect, drain, drill, events, forward,
+    bgp, bpf, certs, check, connect, connectivity, demo, disconnect, drain, drill, events, forward,
     install, invite, man_pages, node_cidrs, nodes, observe, peers, policy, prune, replace_ca,
     report, rotate_keys, services, status, top, transit, ui, why,
 };
@@ -86,6 +86,7 @@ enum Command {
     Certs(certs::Certs),
     Policy(policy::Policy),
     Bpf(bpf::Bpf),
+    Bgp(bgp::Bgp),
     Connect(connect::Connect),
     Disconnect(disconnect::Disconnect),
     Apply(connect::Apply),
@@ -198,6 +199,7 @@ impl Args {
             Command::Certs(certs) => certs.run(),
             Command::Policy(policy) => policy.run(),
             Command::Bpf(bpf) => bpf.run(),
+            Command::Bgp(bgp) => bgp.run(),
             Command::Connect(connect) => connect.run().map(|()| ExitCode::SUCCESS),
             Command::Disconnect(disconnect) => disconnect.run(),
             Command::Apply(apply) => apply.run(),

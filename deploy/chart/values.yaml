@@ -125,12 +125,12 @@ externalIPs:
   # CIDRs allowed for external IPs. An empty list allows all addresses
   cidrs: []
 loadBalancer:
-  # IP pool for `LoadBalancer` services, such as `192.0.2.10-192.0.2.20` or `192.0.2.0/28`. The
-  # addresses must be in a node subnet, where nodes announce them with ARP and NDP. Leave empty to
-  # use another implementation, such as MetalLB.
+  # IP pool for `LoadBalancer` services, such as `192.0.2.10-192.0.2.20` or `192.0.2.0/28`. Without
+  # BGP, the addresses must be in a node subnet, where nodes announce them with ARP and NDP. Leave
+  # empty to use another implementation, such as MetalLB.
   pool: []
   # Assign pool addresses to services without a `loadBalancerClass`. If false, only services of
-  # class `landbridge.io/l2-announcer` get an address.
+  # class `landbridge.io/l2-announcer` or `landbridge.io/bgp` get an address.
   isDefault: true
   # XDP acceleration for NodePort and LoadBalancer traffic. `native` reports uplinks without XDP
   # support as a problem; `best-effort` tolerates them
@@ -140,6 +140,36 @@ loadBalancer:
   mode: snat
   # Connected clusters that take part in direct server return. They must also list this cluster
   dsrClusters: []
+bgp:
+  # Routers to which nodes announce the load balancer addresses, such as
+  # `{address: 192.0.2.1, asn: 65000}`. The address `gateway` or `gateway6` stands for each node's
+  # default gateway
+  peers: []
+  # AS number of the nodes. If it equals a router's number, the session uses iBGP
+  localASN: 0
+  # Labels that a node needs to connect to the routers
+  nodeSelector: {}
+  # Also announce the pod CIDRs of each node
+  podCIDRs: false
+  # Communities for all routes, such as `65000:100` or `no-export`
+  communities: []
+  # Secret in `bgpControlPlane.secretsNamespace.name` whose key `password` has the TCP MD5 password
+  passwordSecret: ""
+  # Time after which a router removes the routes of a silent node
+  holdTimeSeconds: 9
+  # Time for which a router keeps the routes of a node whose agent restarts
+  restartTimeSeconds: 120
+  bfd:
+    # Run BFD, with which a router notices a dead node after three intervals
+    enabled: false
+    # Interval of BFD packets
+    intervalMilliseconds: 300
+bgpControlPlane:
+  # Read Cilium's BGP objects. The apiserver may then read all Secrets in the namespace below
+  enabled: false
+  secretsNamespace:
+    # Namespace of the Secrets that have BGP passwords
+    name: kube-system
 bandwidthManager:
   # Pace traffic from new pods annotated with `kubernetes.io/egress-bandwidth`. Installs the fq
   # qdisc on the uplinks

@@ -487,7 +487,11 @@ impl Rollout<'_> {
     /// `uninstall` deletes neither these CRDs nor their objects.
     async fn apply_shared_crds(&self) -> anyhow::Result<()> {
         const PART_OF: &str = "app.kubernetes.io/part-of";
-        for text in POLICY_CRDS.into_iter().chain(chart::MCS_CRDS) {
+        for text in POLICY_CRDS
+            .into_iter()
+            .chain(chart::BGP_CRDS)
+            .chain(chart::MCS_CRDS)
+        {
             let bundled_crd = chart::parse(text)?;
             let existing_crd = objects::get(self.client, &bundled_crd).await?;
             let Some(foreign_crd) = existing_crd

@@ -1,5 +1,6 @@
 //! `clusterctl status`: shows at a glance whether all clusters are healthy, and what to do if not.
 
+mod bgp;
 mod edge;
 mod links;
 mod traffic;
@@ -164,6 +165,7 @@ fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
         traffic::error_rows,
     ));
     sections.push(section(&edge::HEADER, &answers.clusters, edge::rows));
+    sections.push(section(&bgp::HEADER, &answers.clusters, bgp::rows));
     sections.push(problems(answers));
 
     sections.retain(|section| !section.is_empty());

@@ -125,6 +125,12 @@ mod full {
                 ),
             ),
             (
+                r#"{"bgp": {"localASN": 4200000000, "peers": [{"address": "192.0.2.1", "asn": 4200000001}], "podCIDRs": true,
+                "communities": ["65000:100"], "bfd": {"enabled": true}, "passwordSecret": "bgp-password"}}"#,
+                COMPLETE,
+                "bgpControlPlane.enabled=true",
+            ),
+            (
                 others,
                 COMPLETE,
                 "apiserver.replicas=5,k8sServiceHost=hostIP,maxUnavailable=10%,image.tag=x",
@@ -164,7 +170,7 @@ mod full {
                     |(_, crd)| crd["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
                 )
                 .count(),
-                5
+                9
             );
             printed.retain(|name, _| !is_own(name));
             assert_eq!(by_helm, printed);

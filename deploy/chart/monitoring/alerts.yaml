@@ -217,6 +217,14 @@ groups:
           summary: The BPF map {{ $labels.map }} of {{ $labels.instance }} is full, and entries are missing
           command: clusterctl explain M0305
           runbook: docs/alerts.md#landbridgemapfull
+      - alert: LandbridgeBgpSessionDown
+        expr: landbridge_agent_bgp_session_up == 0 or landbridge_agent_bfd_session_up == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: '{{ $labels.instance }} has no BGP or BFD session with router {{ $labels.router }}'
+          command: clusterctl explain M0322
+          runbook: docs/alerts.md#landbridgebgpsessiondown
       - alert: LandbridgeDrops
         # Drops by policies and of nested tunnels are intentional, and scans of closed ports are not a fault.
         expr: >-

@@ -63,6 +63,11 @@ rules:
   - {apiGroups: [""], resources: [secrets, configmaps], verbs: [list, watch]}
   - {apiGroups: [""], resources: [services], verbs: [create, patch, delete]}
   {{- end }}
+  {{- if .Values.bgpControlPlane.enabled }}
+  # Cilium's BGP objects
+  - {apiGroups: [cilium.io], resources: [ciliumbgpclusterconfigs, ciliumbgppeerconfigs, ciliumbgpadvertisements, ciliumbgpnodeconfigoverrides], verbs: [list, watch]}
+  - {apiGroups: [cilium.io], resources: [ciliumbgpclusterconfigs/status, ciliumbgppeerconfigs/status, ciliumbgpadvertisements/status, ciliumbgpnodeconfigoverrides/status], verbs: [patch]}
+  {{- end }}
   # To look up the nodes of other replicas, and to annotate nodes with allocated pod CIDRs
   - {apiGroups: [""], resources: [nodes], verbs: [get, patch]}
   # To update the NetworkUnavailable condition of nodes
@@ -125,6 +130,31 @@ metadata:
   labels: {app.kubernetes.io/part-of: landbridge}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: landbridge-apiserver}
 subjects: [{kind: ServiceAccount, name: landbridge-apiserver, namespace: {{ .Release.Namespace }}}]
+{{- if or .Values.bgpControlPlane.enabled (and .Values.bgp.peers .Values.bgp.passwordSecret) }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: Role
+metadata:
+  name: landbridge-bgp-passwords
+  namespace: {{ quote .Values.bgpControlPlane.secretsNamespace.name }}
+  labels: {app.kubernetes.io/part-of: landbridge}
+rules:
+  - apiGroups: [""]
+    resources: [secrets]
+    verbs: [list, watch]
+    {{- if not .Values.bgpControlPlane.enabled }}
+    resourceNames: [{{ quote .Values.bgp.passwordSecret }}]
+    {{- end }}
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: RoleBinding
+metadata:
+  name: landbridge-bgp-passwords
+  namespace: {{ quote .Values.bgpControlPlane.secretsNamespace.name }}
+  labels: {app.kubernetes.io/part-of: landbridge}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: landbridge-bgp-passwords}
+subjects: [{kind: ServiceAccount, name: landbridge-apiserver, namespace: {{ .Release.Namespace }}}]
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -239,6 +269,32 @@ spec:
             {{- if .Values.loadBalancer.pool }}
             - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_POOL, value: {{ join "," .Values.loadBalancer.pool | quote }}}
             - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_DEFAULT, value: {{ .Values.loadBalancer.isDefault | quote }}}
+            {{- end }}
+            - {name: LANDBRIDGE_APISERVER_BGP_OBJECTS, value: {{ .Values.bgpControlPlane.enabled | quote }}}
+            - {name: LANDBRIDGE_APISERVER_BGP_SECRETS_NAMESPACE, value: {{ quote .Values.bgpControlPlane.secretsNamespace.name }}}
+            {{- if .Values.bgp.peers }}
+            {{- if not .Values.bgp.localASN }}
+            {{- fail "bgp.localASN: set the AS number of the nodes, such as 64512" }}
+            {{- end }}
+            # Helm reads numbers as floats, and only toJson prints large ones without an exponent.
+            - name: LANDBRIDGE_APISERVER_BGP_PEER
+              value: "{{ range $index, $peer := .Values.bgp.peers }}{{ if $index }},{{ end }}{{ $peer.address }}={{ toJson $peer.asn }}{{ end }}"
+            - {name: LANDBRIDGE_APISERVER_BGP_LOCAL_ASN, value: {{ toJson .Values.bgp.localASN | quote }}}
+            - {name: LANDBRIDGE_APISERVER_BGP_POD_CIDRS, value: {{ .Values.bgp.podCIDRs | quote }}}
+            - {name: LANDBRIDGE_APISERVER_BGP_HOLD_TIME, value: {{ .Values.bgp.holdTimeSeconds | quote }}}
+            - {name: LANDBRIDGE_APISERVER_BGP_RESTART_TIME, value: {{ .Values.bgp.restartTimeSeconds | quote }}}
+            - {name: LANDBRIDGE_APISERVER_BGP_BFD, value: {{ .Values.bgp.bfd.enabled | quote }}}
+            - {name: LANDBRIDGE_APISERVER_BGP_BFD_INTERVAL, value: {{ .Values.bgp.bfd.intervalMilliseconds | quote }}}
+            {{- with .Values.bgp.nodeSelector }}
+            - name: LANDBRIDGE_APISERVER_BGP_NODE_SELECTOR
+              value: "{{ $separator := "" }}{{ range $key, $value := . }}{{ $separator }}{{ $key }}={{ $value }}{{ $separator = "," }}{{ end }}"
+            {{- end }}
+            {{- with .Values.bgp.communities }}
+            - {name: LANDBRIDGE_APISERVER_BGP_COMMUNITY, value: {{ join "," . | quote }}}
+            {{- end }}
+            {{- with .Values.bgp.passwordSecret }}
+            - {name: LANDBRIDGE_APISERVER_BGP_PASSWORD_SECRET, value: {{ quote . }}}
+            {{- end }}
             {{- end }}
             # The Kubernetes control plane's etcd uses ports 2379 and 2380.
             - {name: LANDBRIDGE_APISERVER_LISTEN, value: "{{ include "landbridge.anyAddress" . }}:2479"}

@@ -47,6 +47,13 @@ pub(super) const MCS_CRDS: [&str; 2] = [
     include_str!("../../../../deploy/crds/multicluster.x-k8s.io_serviceexports.yaml"),
     include_str!("../../../../deploy/crds/multicluster.x-k8s.io_serviceimports.yaml"),
 ];
+/// The CRDs of Cilium's BGP objects. A cluster may already have Cilium's own CRDs instead.
+pub(super) const BGP_CRDS: [&str; 4] = [
+    include_str!("../../../../deploy/crds/cilium.io_ciliumbgpadvertisements.yaml"),
+    include_str!("../../../../deploy/crds/cilium.io_ciliumbgpclusterconfigs.yaml"),
+    include_str!("../../../../deploy/crds/cilium.io_ciliumbgpnodeconfigoverrides.yaml"),
+    include_str!("../../../../deploy/crds/cilium.io_ciliumbgppeerconfigs.yaml"),
+];
 const CRDS: [&str; 3] = [
     include_str!("../../../../deploy/crds/landbridge.io_meshpeers.yaml"),
     include_str!("../../../../deploy/crds/landbridge.io_globalservicepolicies.yaml"),

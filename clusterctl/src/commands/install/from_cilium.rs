@@ -12,6 +12,7 @@ use clap::Args;
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::{Api, Client, Error, ResourceExt as _};
+use landbridge_objects::bgp;
 use landbridge_output::{Format, Mark, escaped, print_line};
 use serde_json::json;
 
@@ -158,6 +159,10 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
         cluster
             .policies
             .extend(list(client, api_version, kind, Content::Full).await?);
+    }
+    for (kind, _) in bgp::KINDS {
+        let objects = list(client, kind.api_version(), kind.name(), Content::Full).await?;
+        cluster.bgp_objects.extend(objects);
     }
     for resource in UNREAD_KINDS {
         let objects = list(

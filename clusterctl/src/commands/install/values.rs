@@ -1,5 +1,7 @@
 //! The values of the Helm chart. `deploy/chart/values.yaml` explains them and has the defaults.
 
+mod bgp;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::IpAddr;
@@ -10,6 +12,8 @@ use landbridge_kvstore_schema::{AddressRange, ClusterName, IpPrefix, NodePortRan
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
+
+use self::bgp::{Bgp, BgpControlPlane};
 
 /// The image repository in the sources of the chart, for an image that is loaded on each node.
 const LOCAL_IMAGE_REPOSITORY: &str = "localhost/landbridge";
@@ -70,6 +74,8 @@ pub(super) struct Values {
     #[serde(rename = "externalIPs")]
     external_ips: ExternalIps,
     load_balancer: LoadBalancer,
+    bgp: Bgp,
+    bgp_control_plane: BgpControlPlane,
     bandwidth_manager: Switch,
     #[serde(rename = "socketLB")]
     socket_lb: SocketLb,
@@ -538,6 +544,7 @@ impl Values {
 
         self.check_pod_cidrs()?;
         self.check_service_settings()?;
+        self.bgp.check()?;
         self.check_deployment_settings()
     }
 

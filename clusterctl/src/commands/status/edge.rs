@@ -47,14 +47,9 @@ pub(super) fn rows(cluster: &GetStatusResponse) -> Vec<[String; 7]> {
 
     let mut rows = Vec::new();
     for ([interface, hook, mode, limits, prefilter], nodes) in groups {
-        let nodes = if nodes.len() > MAX_NODE_NAMES {
-            format!("{} nodes", nodes.len())
-        } else {
-            nodes.join(",")
-        };
         let row = [
             cluster.cluster.clone(),
-            nodes,
+            node_names(&nodes),
             interface,
             hook,
             mode,
@@ -64,6 +59,15 @@ pub(super) fn rows(cluster: &GetStatusResponse) -> Vec<[String; 7]> {
         rows.push(row.map(|cell| escaped(&cell)));
     }
     rows
+}
+
+/// Lists the nodes that share a row, or counts them if there are many.
+pub(super) fn node_names(nodes: &[&str]) -> String {
+    if nodes.len() > MAX_NODE_NAMES {
+        format!("{} nodes", nodes.len())
+    } else {
+        nodes.join(",")
+    }
 }
 
 fn cells(edge: &EdgeStatus, uplink: &UplinkStatus) -> [String; 5] {

@@ -9,6 +9,7 @@ use kube::api::DynamicObject;
 use landbridge_api::policies::File;
 use landbridge_checks as checks;
 use landbridge_kvstore_schema::IpPrefix;
+use landbridge_objects::bgp;
 use landbridge_objects::policy_lint::lint_files;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -48,9 +49,9 @@ pub(super) const UNREAD_KINDS: [UnreadKind; 10] = [
         consequence: "there is no Envoy",
     },
     UnreadKind {
-        api_version: "cilium.io/v2",
-        kind: "CiliumBGPClusterConfig",
-        consequence: "nothing is announced by BGP",
+        api_version: "cilium.io/v2alpha1",
+        kind: "CiliumBGPPeeringPolicy",
+        consequence: "convert it to a CiliumBGPClusterConfig",
     },
     UnreadKind {
         api_version: "cilium.io/v2",
@@ -232,8 +233,8 @@ const SETTINGS: [SettingRule; 29] = [
     SettingRule {
         key: "enable-bgp-control-plane",
         values: &["true"],
-        outcome: Missing,
-        text: "there is no BGP",
+        outcome: Differs,
+        text: "BGP announces only the load balancer addresses of loadBalancer.pool. docs/bgp.md lists all differences",
     },
     SettingRule {
         key: "enable-ip-masq-agent",
@@ -274,7 +275,7 @@ const SETTINGS: [SettingRule; 29] = [
 ];
 
 /// Maps each Cilium setting to the equivalent value of the Landbridge chart.
-const VALUES: [(&str, &str); 23] = [
+const VALUES: [(&str, &str); 25] = [
     ("cluster-name", "cluster.name"),
     ("cluster-id", "cluster.id"),
     ("max-connected-clusters", "clustermesh.maxConnectedClusters"),
@@ -293,6 +294,11 @@ const VALUES: [(&str, &str); 23] = [
     ("bpf-lb-sock-hostns-only", "socketLB.hostNamespaceOnly"),
     ("bpf-lb-acceleration", "loadBalancer.acceleration"),
     ("enable-bandwidth-manager", "bandwidthManager.enabled"),
+    ("enable-bgp-control-plane", "bgpControlPlane.enabled"),
+    (
+        "bgp-secrets-namespace",
+        "bgpControlPlane.secretsNamespace.name",
+    ),
     ("enable-hubble", "hubble.enabled"),
     ("enable-wireguard", "encryption.enabled"),
     ("enable-ipsec", "encryption.enabled"),
@@ -341,6 +347,7 @@ pub(super) struct CiliumCluster {
     /// The type of the `clustermesh-apiserver` Service, if the cluster has this Service.
     pub(super) store_service: Option<String>,
     pub(super) policies: Vec<DynamicObject>,
+    pub(super) bgp_objects: Vec<DynamicObject>,
     /// The cluster's objects of the resource kinds that Landbridge ignores ([`UNREAD_KINDS`]).
     pub(super) others: Vec<DynamicObject>,
     /// The objects that may carry Cilium annotations. Services are read in full, and for other
@@ -449,7 +456,7 @@ fn chart_value(key: &str, text: &str) -> Option<Value> {
         ("cluster-pool-ipv4-cidr" | "cluster-pool-ipv6-cidr", _) => Some(json!(words())),
         ("devices", _) => Some(json!(words().join(","))),
         ("node-port-range", _) => Some(json!(words().join("-"))),
-        ("cluster-name" | "labels", _) => Some(json!(text)),
+        ("cluster-name" | "labels" | "bgp-secrets-namespace", _) => Some(json!(text)),
         // Cilium stores all settings as strings. Try to parse the remaining ones as JSON, so that
         // they become numbers and booleans in the chart values.
         _ => Some(serde_json::from_str(text).unwrap_or_else(|_| json!(text))),
@@ -460,6 +467,7 @@ impl CiliumCluster {
     pub(super) fn assess(&self) -> Assessment {
         let mut findings = self.setting_findings();
         findings.extend(self.policy_findings());
+        findings.extend(self.bgp_objects.iter().flat_map(bgp_gaps));
         findings.extend(self.unread_kind_findings());
         findings.extend(self.annotation_findings());
         findings.extend(self.external_ip_finding());
@@ -638,6 +646,17 @@ fn policy_gaps(policy: &DynamicObject) -> Vec<Finding> {
         .collect()
 }
 
+/// Returns a line of the migration report for each part of a BGP object that would have no effect.
+fn bgp_gaps(object: &DynamicObject) -> Vec<Finding> {
+    let gaps = bgp::unusable_parts(kind(object), &json!(object));
+
+    let findings = gaps.into_iter().map(|gap| Finding {
+        outcome: Missing,
+        text: format!("{}: {gap}", name(object)),
+    });
+    findings.collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::super::super::values::Values;
@@ -673,6 +692,11 @@ mod tests {
                 policy(json!({"ports": [{"port": "80"}]})),
                 policy(json!({"ports": [{"port": "80"}], "listener": {"name": "l"}})),
             ],
+            bgp_objects: vec![object(
+                "CiliumBGPAdvertisement",
+                json!({}),
+                json!({"advertisements": [{"advertisementType": "PodCIDR"}, {"advertisementType": "CiliumPodIPPool"}]}),
+            )],
             others: vec![object("CiliumEgressGatewayPolicy", json!({}), json!({}))],
             annotated: vec![object(
                 "Service",
@@ -689,6 +713,10 @@ mod tests {
             (
                 Missing,
                 "CiliumNetworkPolicy shop/x: spec.ingress[0].toPorts[0].listener",
+            ),
+            (
+                Missing,
+                "CiliumBGPAdvertisement shop/x: spec.advertisements[1].advertisementType",
             ),
             (Missing, "CiliumEgressGatewayPolicy shop/x"),
             (
