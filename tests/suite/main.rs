@@ -2,6 +2,7 @@
 
 mod any_network;
 mod apply;
+mod bgp;
 mod certificates;
 mod control_plane;
 mod crash;

@@ -24,6 +24,7 @@ mod linux;
 mod packages;
 mod plan;
 mod postgres;
+mod routers;
 mod test_registry;
 mod tools;
 
@@ -324,6 +325,10 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
         Step::UnpackPostgres => {
             let folder = postgres::unpack(locked).context("cannot unpack PostgreSQL")?;
             println!("setup: unpacked PostgreSQL to {}", folder.display());
+        }
+        Step::UnpackRouters => {
+            let folder = routers::unpack(locked).context("cannot unpack FRR and BIRD")?;
+            println!("setup: unpacked FRR and BIRD to {}", folder.display());
         }
         Step::UnpackEtcd => unpack_distribution_etcd(locked)?,
         Step::UnpackNewerEtcd(mirror) => match etcd::unpack_newer(mirror, locked) {

@@ -57,6 +57,8 @@ pub enum Requirement {
     Tailscale,
     /// `cargo xtask setup --full` unpacks it.
     Postgres,
+    /// FRR and BIRD. `cargo xtask test` unpacks them.
+    Routers,
     /// dpkg, which builds and installs our package.
     Dpkg,
     /// Helm 4, which renders the chart in `deploy/chart`.
@@ -109,6 +111,7 @@ impl Requirement {
             Self::Interop => "interop",
             Self::Tailscale => "tailscale",
             Self::Postgres => "postgresql",
+            Self::Routers => "routers",
             Self::Dpkg => "dpkg",
             Self::Helm => "helm",
             Self::Registry => "registry",
@@ -158,6 +161,9 @@ impl Requirement {
             Self::Postgres => programs_of("postgresql")
                 .is_none()
                 .then(|| "there is no PostgreSQL: run `cargo xtask setup --full`".to_owned()),
+            Self::Routers => programs_of("routers")
+                .is_none()
+                .then(|| "there is no FRR and no BIRD: run `cargo xtask setup --full`".to_owned()),
             Self::Dpkg => (!is_installed("dpkg-deb")).then(|| {
                 "there is no dpkg: packages are built and tested on Debian and Ubuntu".to_owned()
             }),

@@ -1,7 +1,7 @@
 //! Optional software ("extras") that some commands need in addition to the build tools.
 
 use super::{
-    go_module::GoModule, kubernetes, kubernetes_tests, layer7, linux::Linux, postgres,
+    go_module::GoModule, kubernetes, kubernetes_tests, layer7, linux::Linux, postgres, routers,
     test_registry, tools,
 };
 use crate::{
@@ -26,6 +26,8 @@ pub(crate) enum Extra {
     /// An OCI registry that tests run on loopback, and the tools with which they use a release.
     TestRegistry,
     Postgres,
+    /// FRR and BIRD, for the tests of BGP.
+    Routers,
     Browser,
     /// The software for L7 tests: Kafka, its clients, gRPC and Envoy.
     Layer7,
@@ -77,6 +79,12 @@ impl Extra {
                 ("libxml2", "psql"),
                 ("libreadline8", "psql"),
             ],
+            Self::Routers => &[
+                ("libc-ares2", "vtysh"),
+                ("libjson-c5", "vtysh"),
+                ("libyang2", "vtysh"),
+                ("libssh-gcrypt-4", "bird"),
+            ],
             Self::Browser => &[("chromium", "chromium")],
             Self::Layer7 => &[
                 ("curl", "curl"),
@@ -105,6 +113,7 @@ impl Extra {
             Self::Skopeo | Self::Zstd | Self::Browser => true,
             Self::TestRegistry => test_registry::is_unpacked(cache),
             Self::Postgres => postgres::is_unpacked(cache),
+            Self::Routers => routers::are_unpacked(cache),
             Self::Layer7 => layer7::is_installed(cache),
             Self::Kubernetes => kubernetes::is_built(cache),
             Self::KubernetesTests => kubernetes_tests::is_built(cache),

@@ -64,6 +64,8 @@ pub(crate) enum Step {
     InstallLayer7,
     UnpackTestRegistry,
     UnpackPostgres,
+    /// Unpacks FRR and BIRD.
+    UnpackRouters,
     /// Unpacks the distribution's etcd package into the cache.
     UnpackEtcd,
     /// Unpacks etcd and etcdctl from a newer Debian release into the cache. Falls back to the
@@ -111,9 +113,10 @@ impl Step {
             Self::BuildPrograms { .. } => (Place::Cache, 3000),
             Self::InstallStandardLibrary(_) => (Place::Rustup, 400),
             Self::InstallLayer7 => (Place::Cache, 400),
-            Self::UnpackTestRegistry | Self::UnpackPostgres | Self::UnpackEtcd => {
-                (Place::Cache, 100)
-            }
+            Self::UnpackTestRegistry
+            | Self::UnpackPostgres
+            | Self::UnpackRouters
+            | Self::UnpackEtcd => (Place::Cache, 100),
             Self::UnpackNewerEtcd(_) => (Place::Cache, 200),
         };
         Need { place, megabytes }
@@ -166,6 +169,7 @@ impl fmt::Display for Step {
             }
             Self::UnpackTestRegistry => f.write_str("unpack docker-registry into the cache"),
             Self::UnpackPostgres => f.write_str("unpack PostgreSQL into the cache"),
+            Self::UnpackRouters => f.write_str("unpack FRR and BIRD into the cache"),
             Self::UnpackEtcd => f.write_str("unpack the etcd of the distribution into the cache"),
             Self::UnpackNewerEtcd(_) => {
                 write!(
@@ -208,6 +212,7 @@ fn step_for(extra: Extra, facts: &Facts) -> Result<Option<Step>, &'static str> {
         Extra::Layer7 => Step::InstallLayer7,
         Extra::TestRegistry => Step::UnpackTestRegistry,
         Extra::Postgres => Step::UnpackPostgres,
+        Extra::Routers => Step::UnpackRouters,
         Extra::CrossCompiler(architecture) => Step::InstallStandardLibrary(architecture),
         Extra::Guest(linux) => {
             let mirror = facts.mirror.clone().ok_or(

@@ -103,6 +103,7 @@ pub(super) const PARTS: &[Part] = &[
     ),
     part("helm", "*::full::helm_*", &[HELM_CLI]),
     part("browser", "*::ui::full::*", &[Need::Setup(Extra::Browser)]),
+    part("bgp", "*suite::bgp::*", &[Need::Setup(Extra::Routers)]).with_root(),
     part("dns", "*::dns_policies::full::*", &[]),
     part(
         "forwarding",

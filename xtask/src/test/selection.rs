@@ -247,7 +247,13 @@ mod tests {
     fn the_gate_needs_two_kernels_and_no_go_program() {
         assert_eq!(
             all_needs(false),
-            [TESTS, guest(LINUX_6_1), guest(LINUX_6_12), Need::Package]
+            [
+                TESTS,
+                guest(LINUX_6_1),
+                guest(LINUX_6_12),
+                Need::Package,
+                Need::Setup(Extra::Routers)
+            ]
         );
     }
 
