@@ -186,26 +186,53 @@ fn path_remappings() -> Vec<String> {
     flags
 }
 
-/// Copies the shared libraries that the binaries in `programs` need to the same paths below `root`.
+/// Copies the shared libraries that the binaries in `programs` need below `root`.
 pub(crate) fn install_libraries(programs: &Path, root: &Path) -> anyhow::Result<()> {
     for program in fs::read_dir(programs)? {
-        for library in libraries(&process::run_quietly(
-            Command::new("ldd").arg(program?.path()),
-        )?) {
-            let copy = root.join(library.trim_start_matches('/'));
+        let ldd = process::run_quietly(Command::new("ldd").arg(program?.path()))?;
+
+        for Library { source, in_image } in libraries(&ldd) {
+            let copy = root.join(in_image.strip_prefix("/")?);
             fs::create_dir_all(copy.parent().context("libraries are in a folder")?)?;
-            fs::copy(&library, &copy).with_context(|| format!("cannot copy {library}"))?;
+            fs::copy(&source, &copy)
+                .with_context(|| format!("cannot copy {}", source.display()))?;
         }
     }
     Ok(())
 }
 
-/// Returns the paths in the output of ldd, such as `libm.so.6 => /lib/libm.so.6 (0x7f)`.
-fn libraries(ldd: &str) -> Vec<String> {
-    let words = ldd
+/// The paths of a shared library on this machine and in an image.
+#[derive(Debug, PartialEq, Eq)]
+struct Library {
+    source: PathBuf,
+    in_image: PathBuf,
+}
+
+/// Reads the output of ldd, with lines such as `libm.so.6 => /lib/libm.so.6 (0x7f)`.
+///
+/// An image has no `ld.so.cache`, so its loader searches only the default folders. All libraries
+/// therefore go beside libc. Only the loader itself keeps its path.
+fn libraries(ldd: &str) -> Vec<Library> {
+    let path_in = |line: &str| {
+        let mut words = line.split_whitespace();
+        words.find(|word| word.starts_with('/')).map(PathBuf::from)
+    };
+    let libc = ldd
         .lines()
-        .filter_map(|line| line.split_whitespace().find(|word| word.starts_with('/')));
-    words.map(str::to_owned).collect()
+        .filter_map(path_in)
+        .find(|path| path.ends_with("libc.so.6"));
+
+    let library_in = |line: &str| {
+        let source = path_in(line)?;
+        let in_image = match (&libc, line.split_once(" => ")) {
+            (Some(libc), Some((name, _))) if !name.contains('/') => {
+                libc.with_file_name(name.trim())
+            }
+            _ => source.clone(),
+        };
+        Some(Library { source, in_image })
+    };
+    ldd.lines().filter_map(library_in).collect()
 }
 
 #[cfg(test)]
@@ -213,15 +240,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn libraries_are_found_in_the_output_of_ldd() {
-        let output = "\tlinux-vdso.so.1 (0x00007f)\n\tlibm.so.6 => /lib/x86_64-linux-gnu/libm.so.6 (0x00007f)\n\
+    fn libraries_go_where_the_loader_of_an_image_finds_them() {
+        let output = "\tlinux-vdso.so.1 (0x00007f)\n\
+                      \tlibgcc_s.so.1 => /usr/local/lib64/libgcc_s.so.1 (0x00007f)\n\
+                      \tlibc.so.6 => /lib/libc.so.6 (0x00007f)\n\
                       \t/lib64/ld-linux-x86-64.so.2 (0x00007f)\n";
-        assert_eq!(
-            libraries(output),
-            [
-                "/lib/x86_64-linux-gnu/libm.so.6",
-                "/lib64/ld-linux-x86-64.so.2"
-            ]
-        );
+
+        let expected = [
+            ("/usr/local/lib64/libgcc_s.so.1", "/lib/libgcc_s.so.1"),
+            ("/lib/libc.so.6", "/lib/libc.so.6"),
+            ("/lib64/ld-linux-x86-64.so.2", "/lib64/ld-linux-x86-64.so.2"),
+        ]
+        .map(|(source, in_image)| Library {
+            source: source.into(),
+            in_image: in_image.into(),
+        });
+        assert_eq!(libraries(output), expected);
     }
 }
