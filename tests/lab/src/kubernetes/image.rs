@@ -96,9 +96,19 @@ pub fn install_program(
     // Lines such as `libc.so.6 => /lib/libc.so.6 (0x7f…)`. It fails for scripts and static programs.
     let list = run_to_end("ldd", Command::new("ldd").arg(&program)).unwrap_or_default();
     let list = String::from_utf8_lossy(&list);
-    list.split_whitespace()
-        .filter(|word| word.starts_with('/'))
-        .try_for_each(|library| copy(Path::new(library), Path::new(library)))
+    let paths = list.split_whitespace().filter(|word| word.starts_with('/'));
+    let libraries: Vec<&Path> = paths.map(Path::new).collect();
+    let libc = libraries.iter().find(|path| path.ends_with("libc.so.6"));
+
+    for library in &libraries {
+        copy(library, library)?;
+
+        // Without `ld.so.cache`, the loader finds a library from an unusual folder only beside libc.
+        if let (Some(libc), Some(name)) = (libc, library.file_name()) {
+            copy(library, &libc.with_file_name(name))?;
+        }
+    }
+    Ok(())
 }
 
 /// Writes images with the files in `root` to `archive`, in the format of `docker save`.
