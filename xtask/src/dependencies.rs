@@ -182,7 +182,8 @@ fn npm_folder(platforms: &[Binaries], lock_file: &str) -> anyhow::Result<PathBuf
 
     platforms
         .iter()
-        .filter_map(|binaries| fs::read_dir(binaries.build_scripts_dir()).ok())
+        .map(|binaries| binaries.build_scripts_dir().join("landbridge-map"))
+        .filter_map(|builds| fs::read_dir(builds).ok())
         .flatten()
         .flatten()
         .map(|entry| entry.path().join("out/source"))
