@@ -110,7 +110,7 @@ pub(crate) fn start(
 
 impl Speaker {
     async fn run(mut self) -> anyhow::Result<()> {
-        // Until there is a plan, nobody knows which of the previous agent's sessions are needed.
+        // Wait for the first plan, which says which of the previous agent's sessions are still needed.
         if self.plan.wait_for(Option::is_some).await.is_err() {
             return std::future::pending().await;
         }

@@ -72,7 +72,7 @@ fn an_unsuitable_machine_is_reported_before_xtask_is_built() {
 
     let read_only_sysctls =
         r#"unshare --mount sh -c 'mount --bind -o ro /proc/sys /proc/sys && exec "$0" "$@"'"#;
-    // The user nobody may only have access to the distribution's compiler, which is too old.
+    // The account `nobody` cannot read root's toolchain, and the distribution's compiler is too old.
     let compiler = launcher.compiler_of_version(env!("CARGO_PKG_RUST_VERSION"));
     let run = |wrapper: &str, arguments: &str| {
         launcher.run(&format!("export {compiler}; {wrapper}"), arguments)

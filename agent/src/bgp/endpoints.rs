@@ -80,7 +80,7 @@ impl Endpoints {
     }
 }
 
-/// Gives a socket's packets the TTL 255, which proves to a neighbour that nobody has forwarded them
+/// Gives a socket's packets the TTL 255, which proves to a neighbour that no router forwarded them
 /// (RFC 5082). BFD requires that, and routers can require it for BGP.
 pub(super) fn set_max_ttl(socket: &Socket, router: IpAddr) -> io::Result<()> {
     if router.is_ipv4() {

@@ -335,8 +335,8 @@ struct BpfToolchain {
 fn plan_bpf_toolchain(facts: &Facts) -> BpfToolchain {
     let mut build = BpfToolchain::default();
 
-    // A rustc whose LLVM is newer than all that apt offers is of no use without a bpf-linker. The
-    // distribution's compiler replaces it, because the build prefers that one to those of rustup.
+    // bpf-linker cannot be built for a rustc whose LLVM is newer than every LLVM that apt offers.
+    // Install the distribution's rustc then, which the build prefers to the toolchains of rustup.
     let offers_rust = packages::RUST.iter().all(|name| facts.offers(name));
     let installed_rustc = facts.rustc.as_ref().filter(|rustc| {
         let can_link = facts.has_bpf_linker || choose_llvm(facts, rustc.llvm_major).is_some();

@@ -122,10 +122,8 @@ mod tests {
         (params.not_before, params.not_after) =
             (now.into(), (now + Duration::from_hours(1)).into());
         let cas = [1, 2].map(|number| {
-            let (mut params, key) = (
-                CertificateParams::default(),
-                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
-            );
+            let mut params = CertificateParams::default();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             params.serial_number = Some(SerialNumber::from(number));
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             (

@@ -302,10 +302,8 @@ mod tests {
     fn a_certificate_is_renewed_after_two_thirds_of_its_time_and_when_the_ca_changes() {
         let start = SystemTime::UNIX_EPOCH + Duration::from_secs(1_790_000_000);
         let [(ca, issuer), (other_ca, _)] = [(); 2].map(|()| {
-            let (mut params, key) = (
-                CertificateParams::default(),
-                KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
-            );
+            let mut params = CertificateParams::default();
+            let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             (
                 params.self_signed(&key).unwrap().pem(),

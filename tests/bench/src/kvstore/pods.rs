@@ -78,10 +78,8 @@ impl ApiServer {
     fn start(folder: &Path, store: &str) -> Result<Self> {
         let programs = KubernetesPrograms::find()
             .context("Kubernetes is not built: run `cargo xtask setup --full`")?;
-        let (key, port) = (
-            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
-            ReservedPort::new()?,
-        );
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let port = ReservedPort::new()?;
         let mut command = Command::new(programs.kube_apiserver());
         for (flag, content) in [
             ("service-account-key-file", key.public_key_pem()),

@@ -458,10 +458,8 @@ mod tests {
         name: &str,
         signer: Option<&Issuer<'_, KeyPair>>,
     ) -> CertifiedIssuer<'static, KeyPair> {
-        let (mut params, key) = (
-            CertificateParams::default(),
-            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
-        );
+        let mut params = CertificateParams::default();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         params.distinguished_name.push(DnType::CommonName, name);
         (params.is_ca, params.not_after) = (
             IsCa::Ca(BasicConstraints::Unconstrained),
