@@ -13,13 +13,13 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 use landbridge_agent_mesh::PodRecords;
-use landbridge_kvstore_schema::{PEER_IP_PREFIX, PodSelection};
+use landbridge_kvstore_schema::RecordSelection;
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 
 use self::certificate::{CertificateRenewal, CertificateState};
 use self::direct_peers::DirectPeers;
-use self::feeds::{EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
+use self::feeds::{CACHE_PREFIX, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
 use self::journal::{Journal, JournalWriter};
 pub(crate) use self::settings::{StoreArgs, StoreSettings};
 use crate::node::{NodeContext, NodeSettings};
@@ -80,9 +80,9 @@ fn start_feeds(
         });
     node.tasks.add("journal", journal_writer.run());
 
-    let mut selection = start_pod_selection(node, settings, &journal, has_maps);
+    let mut selection = start_record_selection(node, settings, &journal, has_maps);
     for (number, prefix) in PREFIXES.into_iter().enumerate() {
-        let selection = selection.take_if(|_| PEER_IP_PREFIX.starts_with(prefix));
+        let selection = selection.take_if(|_| prefix == CACHE_PREFIX);
         let feed = feeds::run(
             node.store.clone(),
             number,
@@ -99,24 +99,24 @@ fn start_feeds(
     events
 }
 
-/// Sets the pods of other clusters that the node reads first. Returns `None` if it always reads all.
-fn start_pod_selection(
+/// Sets the records of other clusters that the node reads first. Returns `None` if it always reads all.
+fn start_record_selection(
     node: &NodeContext<'_>,
     settings: &StoreSettings,
     journal: &Journal,
     has_maps: bool,
-) -> Option<watch::Receiver<Arc<PodSelection>>> {
-    let wanted = &node.plan.pod_selection;
+) -> Option<watch::Receiver<Arc<RecordSelection>>> {
+    let wanted = &node.plan.record_selection;
     if settings.pod_records == PodRecords::All {
-        wanted.send_replace(Arc::new(PodSelection::Everything));
+        wanted.send_replace(Arc::new(RecordSelection::everything()));
         return None;
     }
 
-    // Maps that come without a saved selection may depend on any pod.
-    let first = match block_in_place(|| journal.pod_selection()) {
+    // Maps that come without a saved selection may depend on any record.
+    let first = match block_in_place(|| journal.record_selection()) {
         Some(saved) => saved,
-        None if has_maps => PodSelection::Everything,
-        None => PodSelection::default(),
+        None if has_maps => RecordSelection::everything(),
+        None => RecordSelection::default(),
     };
     wanted.send_replace(Arc::new(first));
     Some(wanted.subscribe())

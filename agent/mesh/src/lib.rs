@@ -67,11 +67,11 @@ pub use maps::limits::{FullMap, MapLimits};
 pub use maps::{MapContents, MapWrite, ServiceSpec};
 pub use mesh::PolicyFinding;
 pub use mesh::{
-    AddressName, Arrival, ChangedVerdict, ClusterPart, Departure, Destination, Effect, Fences,
-    FirstPacket, HostSettings, LiveMaps, Mesh, MeshSettings, MissingPeer, MissingRule, NextHop,
-    NodeChange, Obstacle, OtherCni, Part, Pass, PassScope, PodRecords, Preview, Question,
-    ReturnProbe, SeenConnection, SeenEndpoint, Sender, ServiceAddressError, Step, StepKind,
-    UnknownPart, WantedCertificates, Way,
+    AddressName, Arrival, AwaitedRecords, ChangedVerdict, ClusterPart, Departure, Destination,
+    Effect, Fences, FirstPacket, HostSettings, LiveMaps, Mesh, MeshSettings, MissingPeer,
+    MissingRule, NextHop, NodeChange, Obstacle, OtherCni, Part, Pass, PassScope, PodRecords,
+    Preview, Question, ReturnProbe, SeenConnection, SeenEndpoint, Sender, ServiceAddressError,
+    Step, StepKind, UnknownPart, WantedCertificates, Way,
 };
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};

@@ -12,9 +12,9 @@ mod explain;
 mod fences;
 mod forwarding;
 mod hosts;
+mod interest;
 mod other_cni;
 mod pass;
-mod pod_interest;
 mod proxied_services;
 mod service_address;
 mod settings;
@@ -65,10 +65,11 @@ use fences::Epochs;
 pub use fences::Fences;
 pub use hosts::HostSettings;
 use hosts::Hosts;
+pub use interest::AwaitedRecords;
+use interest::RecordInterest;
 pub use other_cni::OtherCni;
 use other_cni::UnmanagedPods;
 use pass::LastPass;
-use pod_interest::PodInterest;
 
 use crate::names::{LocalEndpoint, LocalNode};
 pub use explain::trace::{
@@ -90,8 +91,8 @@ pub struct Mesh {
 
     /// The network policies and the rule sets that result from them.
     policies: Policies,
-    /// Which pods of other clusters this node reads.
-    pod_interest: PodInterest,
+    /// Which records of other clusters this node reads.
+    interest: RecordInterest,
     /// The map entries of the host firewall.
     hosts: Hosts,
     /// The encryption modes of all clusters.
@@ -263,7 +264,7 @@ impl Mesh {
             },
             caches: Caches::default(),
             policies,
-            pod_interest: PodInterest::default(),
+            interest: RecordInterest::default(),
             hosts: Hosts::new(actual),
             encryption: Encryption::new(
                 local.cluster.clone(),

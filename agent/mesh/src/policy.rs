@@ -43,7 +43,7 @@ mod merger;
 mod name;
 mod named_ports;
 mod nearest_rule;
-mod needed_pods;
+mod needed_records;
 mod peer_addresses;
 mod port_range;
 mod proxy_rules;
@@ -75,16 +75,16 @@ use crate::{FullMap, LocalNode, MapContents, MapLimits, Problem};
 pub use explanation::{PolicyExplanation, PolicyLookup, PolicyMatch};
 pub(crate) use hosts::HOST;
 pub(crate) use identity_updates::EditedRules;
+pub(crate) use landbridge_kvstore_schema::NAMESPACE_LABEL;
 pub use name::PolicyName;
 pub(crate) use named_ports::Subject;
 pub use nearest_rule::NearestRule;
 pub(crate) use nearest_rule::{is_of_namespace, port_text};
-pub(crate) use needed_pods::{NeededPods, PodsByScope, PolicyScope};
+pub(crate) use needed_records::{NeededRecords, PolicyScope, RecordsByScope};
 pub use proxy_rules::{
     Allowed, NameSelector, ProxiedPod, ProxyRuleSet, ProxyRules, RuleList, TrustDomain,
 };
 pub use requests::{HttpMatcher, Request, RequestTarget};
-pub(crate) use subject::NAMESPACE_LABEL;
 
 use admission::SectionCache;
 use authentication::Authentication;

@@ -27,7 +27,7 @@ use std::sync::Arc;
 use landbridge_agent_mesh::{LocalEndpoint, Mesh};
 use landbridge_bpf_maps::Address;
 use landbridge_daemon::chain;
-use landbridge_kvstore_schema::{IpPrefix, LocalPod, PodSelection};
+use landbridge_kvstore_schema::{IpPrefix, LocalPod, RecordSelection};
 use tokio::task::block_in_place;
 use tracing::{info, warn};
 
@@ -66,8 +66,8 @@ enum PendingRequest {
     Activate {
         attachment: Attachment,
         reply: Reply<()>,
-        /// The pods of other clusters that its policies needed when the endpoint entered the maps.
-        needed_pods: Option<PodSelection>,
+        /// The records of other clusters that its policies needed when the endpoint entered the maps.
+        needed_records: Option<RecordSelection>,
     },
     /// A deletion request that waits until the reconciler has removed the endpoint from the BPF
     /// maps.
@@ -211,7 +211,7 @@ impl Endpoints {
                 Ok(()) => self.pending.push(PendingRequest::Activate {
                     attachment,
                     reply,
-                    needed_pods: None,
+                    needed_records: None,
                 }),
                 Err(error) => drop(reply.send(Err(error))),
             },
@@ -231,13 +231,13 @@ impl Endpoints {
     /// All other requests stay in the queue.
     ///
     /// Call this after a reconciliation, or when the BPF maps are already up to date.
-    /// `can_wait_for_pods` says whether the store is expected to send missing pods of other clusters.
+    /// `can_wait_for_records` says whether the store is expected to send missing records of other clusters.
     pub(crate) fn answer_pending(
         &mut self,
         mesh: &Mesh,
         datapath: &DatapathWriter,
         has_read_store: bool,
-        can_wait_for_pods: bool,
+        can_wait_for_records: bool,
     ) {
         for request in std::mem::take(&mut self.pending) {
             match request {
@@ -267,26 +267,28 @@ impl Endpoints {
                 PendingRequest::Activate {
                     attachment,
                     reply,
-                    mut needed_pods,
+                    mut needed_records,
                 } => {
                     let Some(is_in_maps) = self.is_in_maps(&attachment, datapath) else {
                         drop(reply.send(Err(UnknownEndpoint(attachment).into())));
                         continue;
                     };
-                    if is_in_maps && needed_pods.is_none() {
+                    if is_in_maps && needed_records.is_none() {
                         let endpoint = self.table.get(&attachment);
-                        needed_pods = endpoint
-                            .and_then(|endpoint| mesh.pods_needed_to_start(&endpoint.namespace));
+                        needed_records = endpoint
+                            .and_then(|endpoint| mesh.records_needed_to_start(&endpoint.namespace));
                     }
 
-                    let has_pods = needed_pods.as_ref().is_some_and(|pods| mesh.has_pods(pods));
-                    if is_in_maps && (has_pods || !can_wait_for_pods) {
+                    let has_records = needed_records
+                        .as_ref()
+                        .is_some_and(|records| mesh.has_records(records));
+                    if is_in_maps && (has_records || !can_wait_for_records) {
                         drop(reply.send(Ok(())));
                     } else {
                         self.pending.push(PendingRequest::Activate {
                             attachment,
                             reply,
-                            needed_pods,
+                            needed_records,
                         });
                     }
                 }

@@ -22,8 +22,8 @@
 mod desired_routes;
 mod faults;
 mod gateways;
-mod pod_records;
 mod progress;
+mod record_waits;
 mod repair;
 mod small_maps;
 
@@ -53,8 +53,8 @@ use tracing::{debug, error, info, warn};
 
 use self::desired_routes::{RemoteNodes, desired_routes};
 use self::gateways::GatewayTimers;
-use self::pod_records::PodWaits;
 use self::progress::StoreProgress;
+use self::record_waits::RecordWaits;
 use crate::datapath::endpoints::{EndpointRequest, Endpoints};
 use crate::datapath::faults::{FaultRequest, Faults};
 use crate::datapath::proxy::{ProxyKeeper, proxy_state};
@@ -102,7 +102,7 @@ pub(crate) struct Reconciler {
     endpoints: Endpoints,
     datapath: DatapathWriter,
     progress: StoreProgress,
-    pod_waits: PodWaits,
+    record_waits: RecordWaits,
     repairs: RepairSchedule,
     /// How long ago the routes were last read, counted in intervals of the periodic audit.
     time_since_route_audit: Duration,
@@ -215,7 +215,7 @@ impl Reconciler {
             endpoints: node.endpoints,
             datapath: node.writer,
             progress: StoreProgress::new(node.took_over_maps),
-            pod_waits: PodWaits::new(Instant::now()),
+            record_waits: RecordWaits::new(Instant::now()),
             repairs: RepairSchedule::default(),
             time_since_route_audit: Duration::ZERO,
             full_pass_cpu_time: Duration::ZERO,
@@ -318,7 +318,7 @@ impl Reconciler {
             self.remove_expired_faults().await;
             self.proxy.iter_mut().for_each(ProxyKeeper::check);
 
-            self.follow_pod_interest();
+            self.follow_interest();
             self.reconcile_if_due(is_urgent).await;
             self.answer_waiting_queries();
 
@@ -371,12 +371,12 @@ impl Reconciler {
     fn answer_endpoint_requests(&mut self) {
         let has_read_store = self.progress.has_read_store();
         // If the wait has just ended, the policies that were held back need another pass first.
-        let can_wait_for_pods = self.pod_waits.can_wait() || self.is_dirty;
+        let can_wait_for_records = self.record_waits.can_wait() || self.is_dirty;
         self.endpoints.answer_pending(
             &self.mesh,
             &self.datapath,
             has_read_store,
-            can_wait_for_pods,
+            can_wait_for_records,
         );
     }
 
@@ -388,7 +388,7 @@ impl Reconciler {
             proxy: self.proxy.as_ref(),
             is_current: self.progress.is_running()
                 && !self.is_dirty
-                && !self.pod_waits.is_incomplete(),
+                && !self.record_waits.is_incomplete(),
         }
     }
 
@@ -411,7 +411,7 @@ impl Reconciler {
 
         let times = [
             self.progress.deadline(),
-            self.pod_waits.deadline(),
+            self.record_waits.deadline(),
             self.repairs.due().map(Instant::from),
             proxy,
             growth,
@@ -487,7 +487,7 @@ impl Reconciler {
                 self.progress.advance(feed, *revision, now);
             }
             FeedEvent::Relisting => self.progress.relisting(feed),
-            FeedEvent::Selected(selection) => self.note_loaded_pods(Arc::clone(selection)),
+            FeedEvent::Selected(selection) => self.note_loaded_records(Arc::clone(selection)),
             &FeedEvent::Synced { revision } => {
                 self.is_dirty = true;
                 // Pod IPs arrive on the same watch as the epoch.
@@ -514,7 +514,7 @@ impl Reconciler {
 
     fn first_read_completed(&mut self) {
         self.mesh.set_complete(true);
-        self.await_pods_of_first_pass();
+        self.await_records_of_first_pass();
         // Clusters that were in use before the agent restarted need not pass the health probes
         // first. Identifying them takes all store records, so apply the probe results again now.
         self.mesh
@@ -686,7 +686,7 @@ impl Reconciler {
             PassScope::Parts
         };
 
-        self.follow_pod_interest();
+        self.follow_interest();
         self.answer_endpoint_requests();
         if scope == PassScope::Everything {
             // Return the temporary memory of a full recomputation to the operating system.
@@ -835,7 +835,7 @@ impl Reconciler {
         }
 
         let balanced = self.proxy.as_ref().and_then(ProxyKeeper::services);
-        self.is_dirty |= self.mesh.update_pod_interest(balanced);
+        self.is_dirty |= self.mesh.update_interest(balanced);
 
         if std::mem::take(&mut self.are_sockets_stale) {
             self.outputs.socket_checks.send_replace(());
@@ -1065,7 +1065,7 @@ impl Reconciler {
             problems.extend(self.datapath.interface_problems(has_prefilter));
         }
         problems.extend_from_slice(&self.gateway_problems);
-        problems.extend(self.pod_waits.problem());
+        problems.extend(self.record_waits.problem());
 
         if problems.is_empty() {
             return Arc::clone(&self.reported);

@@ -243,7 +243,7 @@ fn new_mesh(node: &NodeContext<'_>, mut settings: MeshSettings, writer: &Datapat
 
     let mut mesh = Mesh::new(node.settings.local.clone(), settings, writer.maps());
     mesh.resume_slow_starts(node.plan.slow_starts.borrow().clone());
-    mesh.resume_pod_selection(Arc::clone(&node.plan.pod_selection.borrow()));
+    mesh.resume_record_selection(Arc::clone(&node.plan.record_selection.borrow()));
     mesh
 }
 

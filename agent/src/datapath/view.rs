@@ -8,7 +8,7 @@
 //! The reconciler's task owns the state, and answers queries between reconciliations. A query only
 //! borrows the state, and so cannot change it.
 
-mod concerned_pods;
+mod concerned_records;
 mod kernel_maps;
 mod map_entries;
 pub(crate) mod protocol;

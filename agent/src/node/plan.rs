@@ -11,7 +11,7 @@ use landbridge_agent_mesh::{
     WantedCertificates,
 };
 use landbridge_bgp::BgpPlan;
-use landbridge_kvstore_schema::{NodeEpochs, NodeGateways, PodSelection};
+use landbridge_kvstore_schema::{NodeEpochs, NodeGateways, RecordSelection};
 use tokio::sync::watch;
 
 use crate::host::pod_namespaces::NamespacePaths;
@@ -42,9 +42,9 @@ pub(crate) struct NodePlan {
     /// The Gateways that this node serves. The value stays `None` until the BPF maps are written.
     pub(crate) gateways: watch::Sender<Option<NodeGateways>>,
     pub(crate) certificates: watch::Sender<Option<WantedCertificates>>,
-    /// The pods of other clusters whose records the node reads. The initial value is what the agent
+    /// The records of other clusters that the node reads. The initial value is what the agent
     /// read before it restarted.
-    pub(crate) pod_selection: watch::Sender<Arc<PodSelection>>,
+    pub(crate) record_selection: watch::Sender<Arc<RecordSelection>>,
     pub(crate) epochs: watch::Sender<EpochReport>,
     pub(crate) namespace_paths: watch::Sender<NamespacePaths>,
 }

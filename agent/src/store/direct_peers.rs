@@ -40,8 +40,8 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::task::AbortOnDropHandle;
 use tracing::warn;
 
-use self::copies::{CACHE_PREFIX, Copies, Update};
-use super::feeds::{Change, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
+use self::copies::{Copies, Update};
+use super::feeds::{CACHE_PREFIX, Change, EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
 use super::journal::Journal;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_kvstore_client::{Feed, FeedEvent, KvClient, Write};
-use landbridge_kvstore_schema::PodSelection;
+use landbridge_kvstore_schema::RecordSelection;
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until};
@@ -22,13 +22,16 @@ use self::first_list::FirstList;
 use self::kept_records::KeptRecords;
 use super::journal::Journal;
 
+/// The prefix of the records that the apiserver has copied from other clusters.
+pub(crate) const CACHE_PREFIX: &str = "cilium/cache/";
+
 /// The store prefixes that the agent reads. They deliberately exclude the health reports of other
 /// nodes, because each node runs its own probes.
 pub(crate) const PREFIXES: [&str; 6] = [
     "cilium/cluster-config/",
     "cilium/synced/",
     "cilium/state/",
-    "cilium/cache/",
+    CACHE_PREFIX,
     "landbridge/local/",
     "landbridge/shared/",
 ];
@@ -100,11 +103,11 @@ impl StoreEvent {
 }
 
 /// Lists and then watches the store key prefix `PREFIXES[number]`, and sends the resulting events
-/// to the reconciler. `selection` limits the pods of other clusters that are delivered.
+/// to the reconciler. `selection` limits the records of other clusters that are delivered.
 pub(crate) async fn run(
     client: KvClient,
     number: usize,
-    selection: Option<watch::Receiver<Arc<PodSelection>>>,
+    selection: Option<watch::Receiver<Arc<RecordSelection>>>,
     journal: Journal,
     events: mpsc::Sender<StoreEvent>,
 ) {

@@ -22,7 +22,7 @@ use std::io;
 
 use landbridge_checks::{self as checks, Problem};
 use landbridge_kvstore_client::FeedEvent;
-use landbridge_kvstore_schema::PodSelection;
+use landbridge_kvstore_schema::RecordSelection;
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 use tracing::warn;
@@ -32,8 +32,8 @@ pub(crate) use self::file::Journal;
 use self::file::OpenJournal;
 use super::feeds::{EVENT_QUEUE_LEN, PREFIXES, StoreEvent};
 
-/// The journal entry with the latest pod selection. No store prefix contains this key.
-const POD_SELECTION_KEY: &str = "agent/pod-selection";
+/// The journal entry with the latest record selection. No store prefix contains this key.
+const RECORD_SELECTION_KEY: &str = "agent/record-selection";
 
 /// The task that saves each store change to the journal file before passing it to the reconciler.
 pub(crate) struct JournalWriter {
@@ -114,10 +114,10 @@ impl JournalWriter {
 }
 
 impl Journal {
-    /// Returns which pods of other clusters the saved records include, if the journal says so.
-    pub(super) fn pod_selection(&self) -> Option<PodSelection> {
-        let records = self.read(POD_SELECTION_KEY).ok()??;
-        PodSelection::decode(records.get(POD_SELECTION_KEY)?).ok()
+    /// Returns which optional records of other clusters the journal includes, if the journal says so.
+    pub(super) fn record_selection(&self) -> Option<RecordSelection> {
+        let records = self.read(RECORD_SELECTION_KEY).ok()??;
+        RecordSelection::decode(records.get(RECORD_SELECTION_KEY)?).ok()
     }
 }
 
@@ -130,7 +130,7 @@ fn save(
         if let Some(change) = event.change() {
             file.append(change.key, change.value)?;
         } else if let StoreEvent::Feed(_, FeedEvent::Selected(selection)) = event {
-            file.append(POD_SELECTION_KEY, Some(&selection.encode()))?;
+            file.append(RECORD_SELECTION_KEY, Some(&selection.encode()))?;
         }
     }
 
@@ -192,20 +192,20 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn the_pod_selection_belongs_to_the_records_that_are_saved() {
+    async fn the_record_selection_belongs_to_the_records_that_are_saved() {
         let folder = tempfile::tempdir().unwrap();
         let journal = Journal::new(folder.path(), "a/a1");
-        let selected = FeedEvent::Selected(PodSelection::default().into());
+        let selected = FeedEvent::Selected(RecordSelection::default().into());
 
         let mut first_agent = Pipeline::start(&journal);
         first_agent.pass(StoreEvent::Feed(0, selected)).await;
         first_agent.complete().await;
-        assert_eq!(journal.pod_selection(), Some(PodSelection::default()));
+        assert_eq!(journal.record_selection(), Some(RecordSelection::default()));
 
-        // This agent reads all pods, as an older version does.
+        // This agent reads all records, as an older version does.
         let mut second_agent = Pipeline::start(&journal);
         second_agent.complete().await;
-        assert_eq!(journal.pod_selection(), None);
+        assert_eq!(journal.record_selection(), None);
     }
 
     #[tokio::test(flavor = "multi_thread")]

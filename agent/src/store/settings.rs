@@ -97,7 +97,7 @@ pub(crate) struct StoreArgs {
     #[arg(long)]
     direct_peers: bool,
 
-    /// Which pods of other clusters the node reads. With --direct-peers, it always reads all
+    /// Which pods, identities and services of other clusters the node reads. With --direct-peers, it always reads all
     #[arg(long, value_enum, value_name = "WHICH", default_value_t)]
     pod_records: PodRecordsFlag,
 }
@@ -107,9 +107,9 @@ enum PodRecordsFlag {
     /// Like `needed` if the other clusters have more than 1,000 nodes, and like `all` otherwise
     #[default]
     Auto,
-    /// All pods
+    /// All of them
     All,
-    /// Only the pods that the node's policies and traffic need
+    /// Only those that the node's policies, services and traffic need
     Needed,
 }
 

@@ -10,7 +10,7 @@ use etcd_client::proto::{
 };
 use etcd_client::{Compare, CompareOp, DeleteOptions, GetOptions, PutOptions, Txn, TxnOp};
 use fastrand::Rng;
-use landbridge_kvstore_schema::PodSelection;
+use landbridge_kvstore_schema::RecordSelection;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -574,15 +574,15 @@ impl KvClient {
         )
     }
 
-    /// Like [`KvClient::feed`], but delivers the optional records of only those pods that the
+    /// Like [`KvClient::feed`], but delivers only the optional records that the
     /// latest value of `selection` includes. [`FeedEvent::Selected`](crate::FeedEvent::Selected)
     /// says when a new value has taken effect.
     ///
-    /// A store without support for selections, such as etcd, delivers all pods.
+    /// A store without support for selections, such as etcd, delivers all records.
     pub fn feed_with_selection(
         &self,
         prefix: &str,
-        selection: watch::Receiver<Arc<PodSelection>>,
+        selection: watch::Receiver<Arc<RecordSelection>>,
     ) -> Feed {
         feed::start(
             self.clone(),

@@ -1,5 +1,5 @@
 //! Sends range and watch requests with the store's extensions, for which `etcd_client` has no
-//! fields: a [`PodSelection`], and deltas for large values.
+//! fields: a [`RecordSelection`], and deltas for large values.
 //!
 //! The messages come from etcd's API, and are reduced to the fields that feeds use. etcd ignores the
 //! additional fields. The store defines them in `kvstore/server/proto/etcd/`.
@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use etcd_client::proto::{PbRangeResponse, PbWatchResponse};
 use etcd_client::{BalancedChannelBuilder, Error};
-use landbridge_kvstore_schema::PodSelection;
+use landbridge_kvstore_schema::RecordSelection;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::client::Grpc;
@@ -25,7 +25,7 @@ use crate::key_range::KeyRange;
 const RANGE_METHOD: &str = "/etcdserverpb.KV/Range";
 const WATCH_METHOD: &str = "/etcdserverpb.Watch/Watch";
 /// The metadata of a range response for which the store has applied the selection.
-const APPLIED_HEADER: &str = "landbridge-pod-selection";
+const APPLIED_HEADER: &str = "landbridge-record-selection";
 
 #[derive(Clone, prost::Message)]
 pub(crate) struct RangeRequest {
@@ -38,10 +38,10 @@ pub(crate) struct RangeRequest {
     /// The revision to read at, or 0 for the current revision.
     #[prost(int64, tag = "4")]
     pub(crate) revision: i64,
-    #[prost(bytes, tag = "1000")]
-    pub(crate) pod_selection: Vec<u8>,
-    #[prost(bool, tag = "1001")]
-    pub(crate) only_selected_pods: bool,
+    #[prost(bytes, tag = "1002")]
+    pub(crate) record_selection: Vec<u8>,
+    #[prost(bool, tag = "1003")]
+    pub(crate) only_selected_records: bool,
 }
 
 impl RangeRequest {
@@ -51,7 +51,7 @@ impl RangeRequest {
     /// compressed, whose first page has shown that the store is Landbridge's own.
     fn is_compressed(&self) -> bool {
         let is_later_page = self.revision != 0;
-        let is_selective_listing = !self.pod_selection.is_empty() && !self.only_selected_pods;
+        let is_selective_listing = !self.record_selection.is_empty() && !self.only_selected_records;
         is_later_page && is_selective_listing
     }
 }
@@ -81,16 +81,16 @@ struct WatchCreateRequest {
     start_revision: i64,
     #[prost(bool, tag = "4")]
     progress_notify: bool,
-    #[prost(bytes, tag = "1000")]
-    pod_selection: Vec<u8>,
     #[prost(bool, tag = "1001")]
     value_deltas: bool,
+    #[prost(bytes, tag = "1002")]
+    record_selection: Vec<u8>,
 }
 
 /// What a watch asks the store for.
 #[derive(Clone, Debug)]
 pub(crate) struct WatchOptions {
-    pub(crate) selection: Arc<PodSelection>,
+    pub(crate) selection: Arc<RecordSelection>,
     /// Whether the store may send a large value as its difference from the previous version.
     pub(crate) accepts_deltas: bool,
 }
@@ -153,9 +153,10 @@ impl ExtendedApi {
             range_end: range.end.clone(),
             start_revision,
             progress_notify: true,
-            pod_selection: match *options.selection {
-                PodSelection::Everything => Vec::new(),
-                PodSelection::Clusters(_) => options.selection.encode(),
+            record_selection: if options.selection.is_everything() {
+                Vec::new()
+            } else {
+                options.selection.encode()
             },
             value_deltas: options.accepts_deltas,
         };

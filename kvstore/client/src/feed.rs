@@ -9,6 +9,7 @@
 mod key_map;
 mod large_values;
 mod selection;
+mod shared_traits;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -21,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use fastrand::Rng;
-use landbridge_kvstore_schema::PodSelection;
+use landbridge_kvstore_schema::RecordSelection;
 use tokio::sync::mpsc;
 use tokio::sync::watch::Receiver;
 use tokio::time::{Instant, sleep_until};
@@ -47,7 +48,7 @@ const QUEUE_BYTES: usize = 4 << 20;
 /// How often to poll the store for a new revision while watching is impossible, because the latest
 /// revision's events are too large to receive.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// After listing added pods, a feed waits this many times as long before it does so again. This
+/// After listing added records, a feed waits this many times as long before it does so again. This
 /// limits the share of the store's time that one receiver can use.
 const PAUSE_FACTOR: u32 = 4;
 const MAX_PAUSE: Duration = Duration::from_secs(5);
@@ -57,7 +58,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(5);
 pub enum FeedEvent {
     /// A key was created or changed, or was found by the initial listing of the prefix.
     Upsert(KeyValue),
-    /// A key was deleted, or its pod is no longer selected.
+    /// A key was deleted, or its record is no longer selected.
     Delete {
         /// The deleted key, which an earlier [`FeedEvent::Upsert`] has always announced.
         key: String,
@@ -75,12 +76,12 @@ pub enum FeedEvent {
     ///
     /// Sent after the initial list, and after each relist that follows a loss of watch history.
     Synced { revision: i64 },
-    /// From now on, the feed delivers at least the pods in this selection. The pods that it adds were
-    /// delivered before this event, and the pods that it drops are deleted after it.
+    /// From now on, the feed delivers at least the records in this selection. The records that it adds were
+    /// delivered before this event, and the records that it drops are deleted after it.
     ///
     /// Only [`KvClient::feed_with_selection`] sends this event: before each [`FeedEvent::Synced`],
     /// and after a change of the selection.
-    Selected(Arc<PodSelection>),
+    Selected(Arc<RecordSelection>),
     /// All changes up to `revision` were delivered.
     ///
     /// An idle watch sends this event about every 15 seconds, or at the interval passed to
@@ -134,7 +135,7 @@ pub(crate) fn start(
     prefix: &str,
     progress_interval: Duration,
     max_keys: usize,
-    selection: Option<Receiver<Arc<PodSelection>>>,
+    selection: Option<Receiver<Arc<RecordSelection>>>,
 ) -> Feed {
     let (sender, events) = mpsc::channel(QUEUE_LEN);
     let rng = client.requests().connections.fork_rng();
@@ -170,8 +171,8 @@ struct Source {
 
 /// The selections that the receiver of a feed wants.
 struct SelectionSource {
-    wanted: Receiver<Arc<PodSelection>>,
-    /// The earliest time at which added pods may be listed again.
+    wanted: Receiver<Arc<RecordSelection>>,
+    /// The earliest time at which added records may be listed again.
     not_before: Instant,
 }
 
@@ -254,7 +255,7 @@ impl Source {
         reads: &mut ReadState,
         mut selection: Option<&mut SelectionSource>,
     ) -> Option<Input> {
-        // A watch has to be replaced when the pods that it should report have changed.
+        // A watch has to be replaced when the records that it should report have changed.
         let step = state.step();
         reads.watch.take_if(|watch| !step.can_use(&watch.selection));
         reads.needs_progress = state.is_catching_up();
@@ -301,12 +302,12 @@ impl Source {
             } => {
                 let listed = selection
                     .as_deref()
-                    .map_or(Listed::Everything, Listed::WithPods);
+                    .map_or(Listed::Everything, Listed::WithSelected);
                 let page = client.page(prefix, range, position, listed, page_limit);
                 return Ok(Input::Page(page.await?));
             }
-            Step::Extend { position, pods } => {
-                let listed = Listed::OnlyPods(&pods);
+            Step::Extend { position, added } => {
+                let listed = Listed::OnlySelected(&added);
                 let position = position.within(range);
                 let page = client.page(prefix, range, Some(position), listed, page_limit);
                 return Ok(Input::Page(page.await?));
@@ -362,14 +363,14 @@ impl Source {
 
 impl SelectionSource {
     /// Returns the latest selection, if the feed can switch to it now.
-    fn wanted_now(&mut self, state: &FeedState) -> Option<Arc<PodSelection>> {
+    fn wanted_now(&mut self, state: &FeedState) -> Option<Arc<RecordSelection>> {
         let is_rested = Instant::now() >= self.not_before;
         let can_switch = state.is_before_listing() || (state.can_pause_watch() && is_rested);
 
         can_switch.then(|| Arc::clone(&self.wanted.borrow_and_update()))
     }
 
-    /// Records that the store has worked on a page of added pods since `started`.
+    /// Records that the store has worked on a page of added records since `started`.
     fn note_listing(&mut self, started: Instant) {
         let now = Instant::now();
         let pause = (now - started) * (PAUSE_FACTOR + 1);

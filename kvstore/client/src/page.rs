@@ -1,7 +1,7 @@
 //! Pages of a key listing. They are validated, because stores of other clusters are not trusted.
 
 use etcd_client::proto::{PbKeyValue, PbRangeResponse};
-use landbridge_kvstore_schema::PodSelection;
+use landbridge_kvstore_schema::RecordSelection;
 
 use crate::extended_api::RangeRequest;
 use crate::key_range::KeyRange;
@@ -64,9 +64,9 @@ impl Position {
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Listed<'a> {
     Everything,
-    /// The selected pods, and all records that are not optional.
-    WithPods(&'a PodSelection),
-    OnlyPods(&'a PodSelection),
+    /// The selected records, and all records that are not optional.
+    WithSelected(&'a RecordSelection),
+    OnlySelected(&'a RecordSelection),
 }
 
 impl Listed<'_> {
@@ -76,9 +76,9 @@ impl Listed<'_> {
             Some(Position { start, revision }) => (start, revision),
             None => (range.start.clone(), 0),
         };
-        let pod_selection = match self {
+        let record_selection = match self {
             Self::Everything => Vec::new(),
-            Self::WithPods(selection) | Self::OnlyPods(selection) => selection.encode(),
+            Self::WithSelected(selection) | Self::OnlySelected(selection) => selection.encode(),
         };
 
         RangeRequest {
@@ -86,8 +86,8 @@ impl Listed<'_> {
             range_end: range.end.clone(),
             limit: 0,
             revision,
-            pod_selection,
-            only_selected_pods: matches!(self, Self::OnlyPods(_)),
+            record_selection,
+            only_selected_records: matches!(self, Self::OnlySelected(_)),
         }
     }
 }
@@ -102,7 +102,7 @@ pub(crate) struct Page {
     pub(crate) skipped: Vec<Vec<u8>>,
     /// The start key of the next page, or `None` if this is the last page of the listing.
     pub(crate) next: Option<Vec<u8>>,
-    /// Whether the store has applied a pod selection. Even then, the last key may be unselected.
+    /// Whether the store has applied a record selection. Even then, the last key may be unselected.
     pub(crate) is_selective: bool,
 }
 

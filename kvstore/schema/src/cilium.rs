@@ -23,7 +23,7 @@ pub use key::{
     RecordName, SYNCED_PREFIX, cluster_config_key, cluster_of_config_key,
     cluster_of_lost_cache_key, heartbeat_prefix, lost_cache_key, synced_prefix,
 };
-pub use labels::{CLUSTER_LABEL, InvalidLabel, Label, Labels, LabelsError};
+pub use labels::{CLUSTER_LABEL, InvalidLabel, Label, Labels, LabelsError, NAMESPACE_LABEL};
 pub use node::{AddressType, Node, NodeAddress};
 pub use service::{Backend, ClusterService, Ports, Protocol, ServicePort, Zone};
 pub use service_export::{

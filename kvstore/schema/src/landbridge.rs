@@ -120,7 +120,7 @@ pub use local::{
     PolicyPort, PolicyRule, PortName, PrefilterRecord, RateLimits, Redirect, RequestAlgorithm,
     RequestBalancing, Rewrite, RoutableService, Route, RouteAttributes, RouteBackend, RouteMatch,
     RouteParent, RouteRule, RouterAddress, RoutingKey, Selector, ServiceCidrs, ServiceName,
-    TopologyHints, TrafficPolicy, ValueMatch, count_backends, stopped_fault_key,
+    TopologyHints, TrafficPolicy, ValueMatch, WholeClusters, count_backends, stopped_fault_key,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key,

@@ -28,9 +28,9 @@ mod cluster;
 mod excerpt;
 mod landbridge;
 mod name;
-mod pod_selection;
 mod prefix;
 mod rejection;
+mod selection;
 mod translation;
 pub mod unix_time;
 mod usage;
@@ -42,10 +42,10 @@ pub use cilium::{
     ClusterConfig, ClusterEndpointSlice, ClusterService, EndpointSlicesExportMode, ExportedPort,
     ExportedService, HEARTBEAT, Identity, IdentityScope, ImportType, InvalidLabel, IpFamily,
     IpIdentityPair, KeyError, KeyPrefix, Keyspace, Kind, Label, Labels, LabelsError, Layout,
-    NamedPort, Node, NodeAddress, NumericIdentity, Ports, Protocol, RecordName, SERVICE_NAME_LABEL,
-    SYNCED_PREFIX, ServicePort, ServiceProperties, SessionAffinity, SessionAffinityConfig,
-    SliceEndpoint, Zone, cluster_config_key, cluster_of_config_key, cluster_of_lost_cache_key,
-    heartbeat_prefix, lost_cache_key, rfc3339, synced_prefix,
+    NAMESPACE_LABEL, NamedPort, Node, NodeAddress, NumericIdentity, Ports, Protocol, RecordName,
+    SERVICE_NAME_LABEL, SYNCED_PREFIX, ServicePort, ServiceProperties, SessionAffinity,
+    SessionAffinityConfig, SliceEndpoint, Zone, cluster_config_key, cluster_of_config_key,
+    cluster_of_lost_cache_key, heartbeat_prefix, lost_cache_key, rfc3339, synced_prefix,
 };
 pub use cluster::{
     ClusterId, ClusterName, InvalidClusterId, InvalidClusterName, MaxClusters, Origin, store_name,
@@ -75,7 +75,7 @@ pub use landbridge::{
     RouteAttributes, RouteBackend, RouteMatch, RouteParent, RouteRule, RouterAddress, RoutingKey,
     Selector, ServiceCidrs, ServiceName, ServiceReport, SharedFacts, SpiffeId, StalePeer,
     StoreEndpoints, TopologyHints, TrafficPolicy, TrafficRecords, TrustBundle, TunnelProtocol,
-    UplinkReport, Validity, ValueMatch, WIREGUARD_PORT, WantedLabels, WireGuardKind,
+    UplinkReport, Validity, ValueMatch, WIREGUARD_PORT, WantedLabels, WholeClusters, WireGuardKind,
     WorkloadCertificates, WorkloadRequest, WorkloadRequests, agent_certificate_key,
     certificate_authority_key, certificate_request_key, count_backends, is_local_traffic_key,
     load_balancer_ips_key, load_balancer_ips_prefix, node_port_key, node_port_prefix, peer_key_key,
@@ -84,11 +84,12 @@ pub use landbridge::{
     signed_certificate_key, stopped_fault_key, used_ca_key,
 };
 pub use name::{InvalidName, NamespacedName, ObjectName};
-pub use pod_selection::{
-    ClusterPods, InvalidPodSelection, OptionalPod, PEER_IP_PREFIX, PodSelection, SelectedKeys,
-};
 pub use prefix::{Family, InvalidPrefix, IpOrPrefix, IpPrefix, Ipv4Prefix, Ipv6Prefix, Prefix};
 pub use rejection::{RecordError, Rejection};
+pub use selection::{
+    ANY_CLUSTER, InvalidSelection, Need, OptionalRecord, RecordSelection, RecordTraits,
+    SelectedKeys, Topic, Topics,
+};
 pub use translation::{
     Alias, InvalidAlias, Translation, has_tunnel_addresses, is_tunnel_address, tunnel_address,
     tunnel_network,

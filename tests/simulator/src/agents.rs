@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures_util::{Stream, StreamExt as _, stream};
-use landbridge_kvstore_schema::{PEER_IP_PREFIX, PodSelection};
+use landbridge_kvstore_schema::{ANY_CLUSTER, RecordSelection, Topic};
 use landbridge_pki::Pki;
 use landbridge_pki::user::User;
 use prost::Message as _;
@@ -25,14 +25,18 @@ use crate::etcd::etcdserverpb::watch_request::RequestUnion;
 use crate::etcd::etcdserverpb::{
     WatchCreateRequest, WatchProgressRequest, WatchRequest, WatchResponse,
 };
+use crate::records::NAMESPACE;
 use crate::shape::{NodeId, OWN_CLUSTER, PodId, Shape, cluster_name, identity};
+
+/// The prefix of the records that an agent selects.
+const CACHE_PREFIX: &str = "cilium/cache";
 
 /// The prefixes that an agent watches (`agent/src/store/feeds.rs`), without their final slash.
 const PREFIXES: [&str; 6] = [
     "cilium/cluster-config",
     "cilium/synced",
     "cilium/state",
-    "cilium/cache",
+    CACHE_PREFIX,
     "landbridge/local",
     "landbridge/shared",
 ];
@@ -110,13 +114,15 @@ async fn connect_as(node: NodeId, url: &str, pki: &Pki) -> Result<Channel> {
     Ok(endpoint.connect().await?)
 }
 
-/// Returns the pods that an agent needs: some that its node calls, and one workload in all peers
-/// that its policies select. Each agent needs other pods.
-fn selection_of(agent: u32, peer_ids: RangeInclusive<u8>, peers: Shape) -> PodSelection {
-    let mut selection = PodSelection::default();
+/// Returns the records that an agent needs: the services, some pods that its node calls, and one
+/// workload in all peers that its policies select. Each agent needs other pods.
+fn selection_of(agent: u32, peer_ids: RangeInclusive<u8>, peers: Shape) -> RecordSelection {
+    let mut selection = RecordSelection::of(ANY_CLUSTER, Topic::IdentitiesIn(NAMESPACE.into()));
+    selection.insert(ANY_CLUSTER, Topic::ServicesIn(NAMESPACE.into()));
+
     for cluster in peer_ids.clone() {
         let workload = identity(cluster, agent % peers.identities);
-        selection.add_identity(cluster_name(cluster).as_str(), workload);
+        selection.insert(cluster_name(cluster).as_str(), Topic::PodsWith(workload.0));
     }
 
     if peers.pods == 0 {
@@ -127,7 +133,7 @@ fn selection_of(agent: u32, peer_ids: RangeInclusive<u8>, peers: Shape) -> PodSe
     for cluster in peer_ids.cycle().take(CALLED_POD_COUNT) {
         let index = rng.u32(..peers.pods);
         let address = peers.address_of(PodId { cluster, index });
-        selection.add_address(cluster_name(cluster).as_str(), address.into());
+        selection.insert(cluster_name(cluster).as_str(), Topic::PodAt(address.into()));
     }
     selection
 }
@@ -135,9 +141,9 @@ fn selection_of(agent: u32, peer_ids: RangeInclusive<u8>, peers: Shape) -> PodSe
 async fn open_watch(
     channel: Channel,
     prefix: &str,
-    selection: &PodSelection,
+    selection: &RecordSelection,
 ) -> Result<Streaming<WatchResponse>> {
-    let pod_selection = if PEER_IP_PREFIX.starts_with(prefix) {
+    let record_selection = if prefix == CACHE_PREFIX {
         selection.encode()
     } else {
         Vec::new()
@@ -147,7 +153,7 @@ async fn open_watch(
     let create = WatchCreateRequest {
         key: format!("{prefix}/").into(),
         range_end: format!("{prefix}0").into(),
-        pod_selection,
+        record_selection,
         value_deltas: true,
         ..WatchCreateRequest::default()
     };

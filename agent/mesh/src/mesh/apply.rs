@@ -449,6 +449,7 @@ impl Mesh {
         self.are_external_ranges_changed |= new_external_ips != old_external_ips;
 
         self.note_service(name, old_service);
+        self.note_local_service(name);
         if *name == *KUBERNETES_API {
             self.note_api_servers();
         }

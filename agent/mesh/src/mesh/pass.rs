@@ -129,7 +129,7 @@ impl Mesh {
         self.changes = Some(Changes::default());
         self.has_old_problems = false;
         self.policies.clear_caches();
-        self.pod_interest.clear_caches();
+        self.interest.clear_caches();
 
         let topology = self.topology();
         let nodes = self.number_nodes(&topology);

@@ -31,13 +31,13 @@ pub struct MeshSettings {
     pub pod_records: PodRecords,
 }
 
-/// Which IP records of the pods in other clusters a node reads.
+/// Which pods, identities and services of other clusters a node reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PodRecords {
     /// Like `Needed` in a large mesh, and like `All` otherwise.
     Auto,
     All,
-    /// Only the records that the node's policies and traffic need.
+    /// Only the records that the node's policies, services and traffic need.
     Needed,
 }
 

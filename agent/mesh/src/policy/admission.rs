@@ -11,7 +11,7 @@ use std::sync::{Arc, OnceLock};
 
 use landbridge_bpf_maps::Direction;
 use landbridge_kvstore_schema::{
-    NamedPort, NamespacedName, Policy, PolicyPeer, PolicyRule, Selector,
+    NamedPort, NamespacedName, Policy, PolicyPeer, PolicyRule, Selector, WholeClusters,
 };
 
 use super::budget::{self, Budget, L7_COST, SCAN_COST};
@@ -22,7 +22,7 @@ use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
 use super::{
     Policies, PolicyContext, ResolvedPolicy, SelectedPolicies, Subject, blocked_by,
-    full_policy_map, namespaces_of, selector,
+    full_policy_map, namespaces_of,
 };
 
 /// The cached results for each policy, by direction and by the pod ports that the rules name.
@@ -586,9 +586,9 @@ impl<'a> Counter<'a> {
         selectors: &mut SelectorCache,
         context: &PolicyContext<'_>,
     ) -> Option<usize> {
-        match selector::clusters(selector) {
-            Some(selector::Clusters::All) => return Some(1),
-            Some(selector::Clusters::Named(names)) => return Some(names.len()),
+        match selector.whole_clusters() {
+            Some(WholeClusters::All) => return Some(1),
+            Some(WholeClusters::Named(names)) => return Some(names.len()),
             None => {}
         }
 
@@ -605,7 +605,7 @@ impl<'a> Counter<'a> {
         // A deny rule also matches the unknown pods of each cluster that it may select.
         let denied_clusters = context
             .all_records()
-            .filter(|(cluster, _)| deny && selector::may_select_in(selector, cluster));
+            .filter(|(cluster, _)| deny && selector.may_select_in(cluster));
         Some(identities + denied_clusters.count())
     }
 }

@@ -9,8 +9,8 @@ use landbridge_kvstore_schema::{
     PolicyPeer, PolicyPort, PolicyRule, Selector,
 };
 
+use super::NAMESPACE_LABEL;
 use super::name::PolicyName;
-use super::subject::NAMESPACE_LABEL;
 use super::{Policies, PolicyLookup};
 use crate::maps::protocol_numbers;
 

@@ -15,7 +15,7 @@ use super::named_ports::{self, Ports, Receivers};
 use super::proxy_rules::RuleList;
 use super::resolution::named_port;
 use super::rule_sets::RuleSet;
-use super::{MAX_ADDRESSES, PolicyContext, selector};
+use super::{MAX_ADDRESSES, PolicyContext, unknown_pods_of};
 use crate::Problem;
 use crate::records::Records;
 
@@ -232,8 +232,8 @@ impl PolicyContext<'_> {
         selected_pods
     }
 
-    /// Returns the key with which a deny rule fails closed while the node has not read all pods of
-    /// a cluster. The ports of these pods are unknown, so the key matches all ports.
+    /// Returns the key with which a deny rule fails closed while the node has not read all records
+    /// of a cluster. The key matches the pods without a record or without labels, at all ports.
     fn unread_pods(
         &self,
         rule: &PolicyRule,
@@ -241,7 +241,7 @@ impl PolicyContext<'_> {
         records: &Records,
     ) -> Option<PolicyKey> {
         let may_select = |peer: &PolicyPeer| match peer {
-            PolicyPeer::Pods(pods) => selector::may_select_in(pods, cluster),
+            PolicyPeer::Pods(pods) => pods.may_select_in(cluster),
             PolicyPeer::Entity(entity) => matches!(entity, Entity::All | Entity::ClusterMesh),
             PolicyPeer::Addresses { mesh, .. } => *mesh,
         };
@@ -256,7 +256,7 @@ impl PolicyContext<'_> {
 
         let cluster_id = records.id()?;
         Some(PolicyKey {
-            peer: cluster_id.identities().start().0,
+            peer: unknown_pods_of(cluster_id),
             kind: PeerKind::Identity as u8,
             ..PolicyKey::default()
         })

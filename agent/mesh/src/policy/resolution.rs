@@ -7,7 +7,7 @@ use landbridge_bpf_maps::{PeerKind, PolicyKey, PolicyVerdict, identity};
 use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_kvstore_schema::{
     DnsRule, Entity, IcmpType, Layer7Rules, NamedPort, NamespacedName, PolicyPeer, PolicyPort,
-    PolicyRule, Protocol, Selector,
+    PolicyRule, Protocol, Selector, WholeClusters,
 };
 
 use super::address_rules::IpBlock;
@@ -16,7 +16,7 @@ use super::named_ports::{self, Receivers};
 use super::proxy_rules::{RuleList, number_of};
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
-use super::{IpFamilies, PolicyContext, port_range, selector, unknown_pods_of};
+use super::{IpFamilies, PolicyContext, port_range, unknown_pods_of};
 use crate::maps::protocol_numbers;
 
 impl PolicyContext<'_> {
@@ -120,11 +120,11 @@ impl PolicyContext<'_> {
         selectors: &mut SelectorCache,
         resolved_peers: &mut Vec<(PeerKind, u32)>,
     ) {
-        match selector::clusters(selector) {
+        match selector.whole_clusters() {
             // The selector matches whole clusters, including pods that are not known yet. One rule
             // per cluster is enough.
-            Some(selector::Clusters::All) => resolved_peers.push((PeerKind::Mesh, 0)),
-            Some(selector::Clusters::Named(names)) => {
+            Some(WholeClusters::All) => resolved_peers.push((PeerKind::Mesh, 0)),
+            Some(WholeClusters::Named(names)) => {
                 let named = self
                     .all_records()
                     .filter(|(name, _)| names.iter().any(|wanted| wanted == name.as_str()));
@@ -144,7 +144,7 @@ impl PolicyContext<'_> {
                 if deny {
                     let clusters = self
                         .all_records()
-                        .filter(|(name, _)| selector::may_select_in(selector, name));
+                        .filter(|(name, _)| selector.may_select_in(name));
                     let ids = clusters.filter_map(|(_, records)| records.id());
                     resolved_peers.extend(ids.map(|id| (PeerKind::Identity, unknown_pods_of(id))));
                 }

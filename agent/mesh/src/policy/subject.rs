@@ -6,14 +6,12 @@
 //!   cluster-wide policy.
 
 use landbridge_kvstore_schema::{
-    LabelExpression, LabelKey, LabelOperator, LandbridgeRecord, NamespacedName, Selector,
+    LabelExpression, LabelKey, LabelOperator, LandbridgeRecord, NAMESPACE_LABEL, NamespacedName,
+    Selector,
 };
 use serde::{Deserialize, Serialize};
 
 use super::name::CLUSTERWIDE;
-
-/// Label with the namespace of a pod (Cilium, `PodNamespaceLabel`).
-pub(crate) const NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
 
 /// The pod selector of a policy record, which may be decodable even if the rules are not.
 #[derive(Serialize, Deserialize)]

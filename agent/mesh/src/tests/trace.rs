@@ -15,7 +15,7 @@ use proptest::collection::vec;
 use proptest::prelude::*;
 
 use super::fixture::*;
-use super::pod_interest::selector;
+use super::interest::selector;
 use super::policy::{
     IDENTITIES, OUTSIDE, Peer, PodLabels, any_labels, any_policy, block_around, full_labels,
     longest_match, mesh_with, naive_allows, naive_selects, pairs,

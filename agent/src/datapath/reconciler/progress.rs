@@ -34,7 +34,7 @@ pub(super) struct StoreProgress {
     complete: BTreeSet<usize>,
     phase: Phase,
     /// Whether the first reconciliation waits for the pods of other clusters that its policies need.
-    awaits_pods: bool,
+    awaits_records: bool,
 }
 
 /// How far a store watch has read since it delivered its initial list of records.
@@ -67,7 +67,7 @@ impl StoreProgress {
             relisting: BTreeSet::new(),
             complete: BTreeSet::new(),
             phase,
-            awaits_pods: false,
+            awaits_records: false,
         }
     }
 
@@ -175,12 +175,12 @@ impl StoreProgress {
 
     /// Returns whether startup is complete, so that the reconciler may write the BPF maps.
     pub(super) fn is_running(&self) -> bool {
-        self.phase == Phase::Running && !self.awaits_pods
+        self.phase == Phase::Running && !self.awaits_records
     }
 
     /// Sets whether the first reconciliation waits for pods of other clusters.
-    pub(super) const fn set_awaits_pods(&mut self, awaits_pods: bool) {
-        self.awaits_pods = awaits_pods;
+    pub(super) const fn set_awaits_records(&mut self, awaits_records: bool) {
+        self.awaits_records = awaits_records;
     }
 
     /// Returns whether every watch has a complete list from the store itself. The copy that the

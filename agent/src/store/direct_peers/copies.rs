@@ -28,9 +28,7 @@ use landbridge_kvstore_schema::{
 };
 
 use self::lead::{Delivery, Lead, Source};
-use crate::store::feeds::{Change, PREFIXES, StoreEvent};
-
-pub(super) const CACHE_PREFIX: &str = "cilium/cache/";
+use crate::store::feeds::{CACHE_PREFIX, Change, PREFIXES, StoreEvent};
 
 /// An update that was read directly from a connected cluster's store and has passed validation.
 #[derive(Debug)]

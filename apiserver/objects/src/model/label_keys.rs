@@ -1,7 +1,7 @@
 //! The keys of well-known labels on pod identities and endpoint slices.
 
-/// The identity label that holds a pod's namespace (Cilium `pkg/k8s/apis/cilium.io`).
-pub const NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
+pub use landbridge_kvstore_schema::NAMESPACE_LABEL;
+
 /// The key prefix under which the labels of a pod's namespace appear in the pod's identity.
 pub const NAMESPACE_LABELS_PREFIX: &str = "io.cilium.k8s.namespace.labels.";
 /// The identity label that holds a pod's service account.

@@ -40,7 +40,7 @@ struct Place {
     is_present: bool,
 }
 
-impl<V: Copy> KeyMap<V> {
+impl<V: Clone> KeyMap<V> {
     pub(super) fn new() -> Self {
         Self {
             blocks: BTreeMap::from([(String::new(), Block::new(&[]))]),
@@ -136,7 +136,7 @@ impl<V: Copy> KeyMap<V> {
     }
 }
 
-impl<V: Copy> Block<V> {
+impl<V: Clone> Block<V> {
     /// Builds a block from key-value pairs that are sorted by key.
     fn new(sorted: &[(String, V)]) -> Self {
         let ends = sorted.first().zip(sorted.last());
@@ -146,7 +146,7 @@ impl<V: Copy> Block<V> {
             suffixes: sorted.iter().map(|(key, _)| &key[prefix.len()..]).collect(),
             entries: sorted
                 .iter()
-                .map(|(key, value)| (key.len() - prefix.len(), *value))
+                .map(|(key, value)| (key.len() - prefix.len(), value.clone()))
                 .collect(),
         }
     }
@@ -178,7 +178,7 @@ impl<V: Copy> Block<V> {
         self.entries.iter().map(move |(len, value)| {
             let suffix;
             (suffix, rest) = rest.split_at(*len);
-            ([self.prefix.as_str(), suffix].concat(), *value)
+            ([self.prefix.as_str(), suffix].concat(), value.clone())
         })
     }
 }

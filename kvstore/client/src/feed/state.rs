@@ -17,15 +17,15 @@
 //! - Revisions are only compared within one history. A store has a new history if its cluster ID changes or
 //!   its revision decreases.
 
-use std::num::NonZeroU32;
 use std::sync::Arc;
 
-use landbridge_kvstore_schema::{NumericIdentity, OptionalPod, PEER_IP_PREFIX, PodSelection};
+use landbridge_kvstore_schema::{OptionalRecord, RecordSelection, RecordTraits};
 
 use super::FeedEvent;
 use super::key_map::KeyMap;
 use super::large_values::LargeValues;
 use super::selection::Selections;
+use super::shared_traits::SharedTraits;
 use crate::error::ClientError;
 use crate::key_value::{Header, KeyValue};
 use crate::page::{Page, Position};
@@ -85,23 +85,23 @@ pub(crate) enum Step {
     List {
         /// The start key and revision of the page, or `None` for the first page.
         position: Option<Position>,
-        selection: Option<Arc<PodSelection>>,
+        selection: Option<Arc<RecordSelection>>,
     },
-    /// Read a page of the pods that a new selection adds.
+    /// Read a page of the records that a new selection adds.
     Extend {
         position: Position,
-        pods: Arc<PodSelection>,
+        added: Arc<RecordSelection>,
     },
     /// Watch for key changes, starting at revision `from`.
     Watch {
         from: i64,
-        selection: Arc<PodSelection>,
+        selection: Arc<RecordSelection>,
     },
 }
 
 impl Step {
     /// Whether this step can continue a watch that was opened with `watched`.
-    pub(crate) fn can_use(&self, watched: &Arc<PodSelection>) -> bool {
+    pub(crate) fn can_use(&self, watched: &Arc<RecordSelection>) -> bool {
         matches!(self, Self::Watch { selection, .. } if Arc::ptr_eq(selection, watched))
     }
 }
@@ -116,37 +116,23 @@ enum Phase {
         /// that a store member was only lagging behind.
         in_doubt: bool,
     },
-    /// Listing the pods that a new selection adds, at the revision that the watch has reached.
+    /// Listing the records that a new selection adds, at the revision that the watch has reached.
     Extending {
-        pods: Arc<PodSelection>,
+        added: Arc<RecordSelection>,
         next_key: Vec<u8>,
     },
     Watching,
 }
 
 /// What the list-and-watch task remembers about a key that it has delivered to its receiver.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 struct Delivered {
     /// The mod revision of the delivered value, or 0 if the store has been replaced since.
     mod_revision: i64,
     /// The sequence number of the most recent key listing that contained this key.
     list: u32,
-    /// The identity of the pod, if the key is an optional record.
-    optional_pod: Option<NonZeroU32>,
-}
-
-impl Delivered {
-    fn new(record: &KeyValue, list: u32) -> Self {
-        Self {
-            mod_revision: record.mod_revision,
-            list,
-            optional_pod: optional_pod(record).and_then(|pod| NonZeroU32::new(pod.identity.0)),
-        }
-    }
-}
-
-fn optional_pod(record: &KeyValue) -> Option<OptionalPod<'_>> {
-    OptionalPod::of_record(record.key.as_bytes(), &record.value)
+    /// The traits of the delivered value, if it is an optional record.
+    traits: Option<Arc<RecordTraits>>,
 }
 
 /// Tracks which keys and revisions a list-and-watch task has delivered, and what it reads next.
@@ -155,6 +141,7 @@ pub(crate) struct FeedState {
     phase: Phase,
     delivered: KeyMap<Delivered>,
     selections: Selections,
+    traits: SharedTraits,
     /// `None` if the store is not trusted. It could otherwise fill the memory with large values.
     large_values: Option<LargeValues>,
     /// The event stream ends if the number of watched keys exceeds this limit.
@@ -166,7 +153,7 @@ pub(crate) struct FeedState {
     highest: i64,
     /// The number of key listings started so far, which also identifies the current listing.
     lists: u32,
-    /// Whether the watch has not reported progress since added pods were listed.
+    /// Whether the watch has not reported progress since added records were listed.
     is_catching_up: bool,
     interrupted: bool,
     failures: u32,
@@ -181,6 +168,7 @@ impl FeedState {
             },
             delivered: KeyMap::new(),
             selections: Selections::new(),
+            traits: SharedTraits::default(),
             large_values: (max_keys == UNLIMITED_KEYS).then(LargeValues::default),
             max_keys,
             cluster_id: None,
@@ -205,12 +193,12 @@ impl FeedState {
                     Some(_) => self.selections.target().cloned(),
                 },
             },
-            Phase::Extending { pods, next_key } => Step::Extend {
+            Phase::Extending { added, next_key } => Step::Extend {
                 position: Position {
                     start: next_key.clone(),
                     revision: self.reached,
                 },
-                pods: Arc::clone(pods),
+                added: Arc::clone(added),
             },
             Phase::Watching => Step::Watch {
                 from: self.reached + 1,
@@ -250,20 +238,20 @@ impl FeedState {
         self.is_catching_up
     }
 
-    /// Sets the pods that the receiver wants, and returns the events for the receiver. Does nothing
+    /// Sets the records that the receiver wants, and returns the events for the receiver. Does nothing
     /// if it passes the same `Arc` again.
     ///
     /// Call this only if [`Self::is_before_listing`] or [`Self::can_pause_watch`].
-    pub(crate) fn select(&mut self, selection: Arc<PodSelection>) -> Vec<FeedEvent> {
+    pub(crate) fn select(&mut self, selection: Arc<RecordSelection>) -> Vec<FeedEvent> {
         self.selections.want(selection);
         if self.is_listing() {
             return Vec::new();
         }
 
-        if let Some(pods) = self.selections.missing() {
+        if let Some(added) = self.selections.missing() {
             self.phase = Phase::Extending {
-                pods: Arc::new(pods),
-                next_key: PEER_IP_PREFIX.into(),
+                added: Arc::new(added),
+                next_key: Vec::new(),
             };
         }
 
@@ -297,7 +285,7 @@ impl FeedState {
     fn process(&mut self, input: Input) -> Vec<FeedEvent> {
         match input {
             Input::Page(page) if self.is_listing() => self.page(page),
-            Input::Page(page) => self.page_of_added_pods(page),
+            Input::Page(page) => self.page_of_added_records(page),
             Input::Watching(header) => {
                 self.check_history(header);
                 Vec::new()
@@ -394,9 +382,9 @@ impl FeedState {
         events
     }
 
-    /// Processes one page of the pods that a new selection adds. After the last page, deletes the
-    /// pods that are no longer selected and switches to watching.
-    fn page_of_added_pods(&mut self, page: Page) -> Vec<FeedEvent> {
+    /// Processes one page of the records that a new selection adds. After the last page, deletes the
+    /// records that are no longer selected and switches to watching.
+    fn page_of_added_records(&mut self, page: Page) -> Vec<FeedEvent> {
         if !self.is_same_history(page.header) {
             self.failures = self.failures.saturating_add(1);
             self.relist();
@@ -416,23 +404,25 @@ impl FeedState {
         self.interrupted = false;
         if self.selections.is_shrinking() {
             events.extend(self.selections.replace().map(FeedEvent::Selected));
-            events.extend(self.delete_unselected_pods());
+            events.extend(self.delete_unselected_records());
         } else {
             events.extend(self.selections.extend().map(FeedEvent::Selected));
         }
         events
     }
 
-    fn delete_unselected_pods(&mut self) -> Vec<FeedEvent> {
+    fn delete_unselected_records(&mut self) -> Vec<FeedEvent> {
         let is_unselected = |(key, delivered): &(String, Delivered)| {
-            let identity = delivered.optional_pod.map(|id| NumericIdentity(id.get()));
-            let pod = identity.and_then(|identity| OptionalPod::of_key(key, identity));
-            pod.is_some_and(|pod| !self.selections.is_listed(pod))
+            let traits = delivered.traits.as_deref();
+            let record = traits.and_then(|traits| OptionalRecord::with_traits(key, traits));
+            record.is_some_and(|record| !self.selections.is_listed(&record))
         };
-        let unselected: Vec<_> = self.delivered.iter().filter(is_unselected).collect();
+        let unselected = self.delivered.iter().filter(is_unselected);
+        let keys: Vec<String> = unselected.map(|(key, _)| key).collect();
 
+        // In reverse key order, each pod goes before its identity.
         let revision = self.reached;
-        let deletions = unselected.into_iter().map(|(key, _)| {
+        let deletions = keys.into_iter().rev().map(|key| {
             self.forget(&key);
             FeedEvent::Delete { key, revision }
         });
@@ -456,9 +446,10 @@ impl FeedState {
         let deleted_keys: Vec<_> = self
             .delivered
             .iter()
-            .filter(|(_, key)| key.list != self.lists)
+            .filter(|(_, delivered)| delivered.list != self.lists)
+            .map(|(key, _)| key)
             .collect();
-        for (key, _) in deleted_keys {
+        for key in deleted_keys {
             self.forget(&key);
             events.push(FeedEvent::Delete { key, revision });
         }
@@ -484,7 +475,8 @@ impl FeedState {
     fn upserts(&mut self, key_values: Vec<KeyValue>) -> Vec<FeedEvent> {
         let mut events = Vec::new();
         for record in key_values {
-            if optional_pod(&record).is_some_and(|pod| !self.selections.is_listed(pod)) {
+            let optional = self.as_optional(&record);
+            if optional.is_some_and(|optional| !self.selections.is_listed(&optional)) {
                 continue;
             }
 
@@ -501,8 +493,15 @@ impl FeedState {
         if let Some(large_values) = &mut self.large_values {
             large_values.update(record);
         }
-        self.delivered
-            .insert(&record.key, Delivered::new(record, self.lists))
+
+        let optional = self.as_optional(record);
+        let delivered = Delivered {
+            mod_revision: record.mod_revision,
+            list: self.lists,
+            traits: optional.map(|optional| self.traits.share(optional.traits())),
+        };
+        let previous = self.delivered.insert(&record.key, delivered);
+        previous.inspect(|previous| self.release_traits(previous))
     }
 
     /// Records that the receiver loses a key. Returns what it had under that key.
@@ -510,7 +509,21 @@ impl FeedState {
         if let Some(large_values) = &mut self.large_values {
             large_values.remove(key);
         }
-        self.delivered.remove(key)
+
+        let previous = self.delivered.remove(key);
+        previous.inspect(|previous| self.release_traits(previous))
+    }
+
+    fn release_traits(&mut self, delivered: &Delivered) {
+        if let Some(traits) = &delivered.traits {
+            self.traits.release(traits);
+        }
+    }
+
+    /// Returns `None` if `record` is not optional, or if the feed has no selection.
+    fn as_optional<'a>(&self, record: &'a KeyValue) -> Option<OptionalRecord<'a>> {
+        self.selections.wanted()?;
+        OptionalRecord::new(record.key.as_bytes(), &record.value)
     }
 
     /// Turns the key changes from a watch into events, and records the revision up to which the
@@ -526,7 +539,7 @@ impl FeedState {
             .into_iter()
             .filter(|change| change.revision() > reached)
         {
-            // If the watched pods have changed, this watch may have left out changes of the later
+            // If the watched records have changed, this watch may have left out changes of the later
             // revisions. The next watch delivers these revisions again.
             let is_outdated = !Arc::ptr_eq(&watched, self.selections.watched());
             if is_outdated && change.revision() > self.reached {
@@ -558,22 +571,23 @@ impl FeedState {
     }
 
     /// Returns the event for a put that the watch has reported. The put is a deletion for the
-    /// receiver if it takes a pod out of the selection.
+    /// receiver if it takes a record out of the selection.
     fn put(&mut self, record: KeyValue) -> Option<FeedEvent> {
         let previous = self.remember(&record);
+        let was_delivered = previous.is_some();
+        let was_optional = previous.is_some_and(|previous| previous.traits.is_some());
 
-        let pod = optional_pod(&record);
-        let Some(unselected) = pod.filter(|pod| !self.selections.watched().includes(*pod)) else {
+        let optional = self.as_optional(&record);
+        let unselected = optional.filter(|optional| !self.selections.watched().includes(optional));
+        let Some(unselected) = unselected else {
             return Some(FeedEvent::Upsert(record));
         };
-
-        let is_relabelled = previous.is_some_and(|previous| previous.optional_pod.is_some());
-        if is_relabelled && self.selections.follow_relabelled(unselected) {
+        if was_optional && self.selections.follow_relabelled(&unselected) {
             return Some(FeedEvent::Upsert(record));
         }
 
         let deletion = self.delete(record.key, record.mod_revision);
-        previous.and(deletion)
+        if was_delivered { deletion } else { None }
     }
 
     fn delete(&mut self, key: String, revision: i64) -> Option<FeedEvent> {
@@ -592,7 +606,7 @@ impl FeedState {
         self.highest = header.revision;
 
         // Unlike an old etcd, a store that applies selections answers a progress request only after
-        // all events. A watch with few events has to advance, because added pods cannot be listed
+        // all events. A watch with few events has to advance, because added records cannot be listed
         // at a revision that has been compacted.
         if !requested || self.selections.is_supported() {
             self.reached = self.reached.max(header.revision);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use landbridge_kvstore_schema::PodSelection;
+use landbridge_kvstore_schema::RecordSelection;
 use proptest::prelude::*;
 use tonic::Status;
 
@@ -542,7 +542,7 @@ fn a_feed_ends_when_it_has_too_many_keys() {
 fn watch_from(from: i64) -> Step {
     Step::Watch {
         from,
-        selection: Arc::new(PodSelection::Everything),
+        selection: Arc::new(RecordSelection::everything()),
     }
 }
 

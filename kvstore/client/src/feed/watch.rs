@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use etcd_client::proto::PbWatchResponse;
-use landbridge_kvstore_schema::PodSelection;
+use landbridge_kvstore_schema::RecordSelection;
 use tokio::time::{Instant, timeout};
 use tonic::Status;
 
@@ -54,7 +54,7 @@ pub(crate) struct Watch {
     connection: Arc<Connection>,
     prefix: String,
     range: KeyRange,
-    pub(crate) selection: Arc<PodSelection>,
+    pub(crate) selection: Arc<RecordSelection>,
     /// Whether the watch has received a progress notification.
     has_caught_up: bool,
     /// How long the watch may be idle before it requests a progress notification. A shorter delay

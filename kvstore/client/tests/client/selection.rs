@@ -1,11 +1,13 @@
-//! Feeds that deliver only selected pods.
+//! Feeds that deliver only selected records.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use landbridge_kvstore_client::{KvClient, Write};
-use landbridge_kvstore_schema::{IpIdentityPair, IpOrPrefix, NumericIdentity, PodSelection};
+use landbridge_kvstore_schema::{
+    ANY_CLUSTER, IpIdentityPair, IpOrPrefix, NumericIdentity, RecordSelection, Topic,
+};
 use landbridge_lab::requirement::{Requirement, met};
 use tokio::sync::watch;
 use tokio_util::task::AbortOnDropHandle;
@@ -69,10 +71,10 @@ impl Pod {
     }
 }
 
-fn identities(numbers: &[u32]) -> PodSelection {
-    let mut selection = PodSelection::default();
+fn identities(numbers: &[u32]) -> RecordSelection {
+    let mut selection = RecordSelection::default();
     for number in numbers {
-        selection.add_identity("b", NumericIdentity(*number));
+        selection.insert("b", Topic::PodsWith(*number));
     }
     selection
 }
@@ -80,12 +82,12 @@ fn identities(numbers: &[u32]) -> PodSelection {
 /// A selective feed, and a client that writes to its store.
 struct Reader {
     view: View,
-    selection: watch::Sender<Arc<PodSelection>>,
+    selection: watch::Sender<Arc<RecordSelection>>,
     writer: KvClient,
 }
 
 impl Reader {
-    async fn start(store: &Store, client: &KvClient, selection: PodSelection) -> Self {
+    async fn start(store: &Store, client: &KvClient, selection: RecordSelection) -> Self {
         let selection = watch::Sender::new(Arc::new(selection));
         let mut view = View::of(client.feed_with_selection(PREFIX, selection.subscribe()));
         view.until("the list", |view| view.synced == 1).await;
@@ -97,7 +99,7 @@ impl Reader {
         }
     }
 
-    async fn select(&mut self, selection: PodSelection) {
+    async fn select(&mut self, selection: RecordSelection) {
         self.selection.send_replace(Arc::new(selection.clone()));
         let is_applied = |view: &View| view.selected.as_deref() == Some(&selection);
         self.view.until("the selection", is_applied).await;
@@ -119,7 +121,7 @@ impl Reader {
         self.view.until("the marker", has_marker).await;
     }
 
-    fn pod_keys(&self) -> BTreeSet<String> {
+    fn optional_keys(&self) -> BTreeSet<String> {
         let keys = self.view.keys.keys();
         keys.filter(|key| *key != MARKER).cloned().collect()
     }
@@ -127,7 +129,7 @@ impl Reader {
     #[track_caller]
     fn assert_has(&self, numbers: &[u32]) {
         let expected = numbers.iter().map(|number| pod(*number).key()).collect();
-        assert_eq!(self.pod_keys(), expected);
+        assert_eq!(self.optional_keys(), expected);
     }
 }
 
@@ -155,25 +157,94 @@ async fn a_feed_follows_its_selection() {
     reader.assert_has(&[4, 9]);
 
     let mut selection = identities(&[200]);
-    selection.add_address("b", pod(3).address().into());
+    selection.insert("b", Topic::PodAt(pod(3).address().into()));
     reader.select(selection).await;
     reader.assert_has(&[2, 3, 5, 9]);
 
     reader.write(vec![pod(3).delete()]).await;
     reader.assert_has(&[2, 5, 9]);
 
-    let mut cluster = PodSelection::default();
-    cluster.add_cluster("b");
+    let mut cluster = RecordSelection::default();
+    cluster.insert("b", Topic::All);
     reader.select(cluster).await;
     reader.write(vec![pod(3).put(700)]).await;
     reader.assert_has(&[2, 3, 4, 5, 9]);
 
-    reader.select(PodSelection::Everything).await;
+    reader.select(RecordSelection::everything()).await;
     reader.assert_has(&[2, 3, 4, 5, 9]);
-    reader.select(PodSelection::default()).await;
+    reader.select(RecordSelection::default()).await;
     reader.assert_has(&[9]);
 
     assert_eq!((reader.view.synced, reader.view.interrupted), (1, 0));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_feed_delivers_the_selected_identities_and_services() {
+    const BANK_IDENTITY: &str = "cilium/cache/identities/v1/b/id/2";
+    const BANK_SERVICE: &str = "cilium/cache/services/v1/b-2/bank/vault";
+    const SHOP_IDENTITY: &str = "cilium/cache/identities/v1/b/id/1";
+    const SHOP_SERVICES: [&str; 2] = [
+        "cilium/cache/services/v1/b-2/shop/web",
+        "cilium/cache/services/v1/b/shop/web",
+    ];
+
+    let put = |key: &str, namespace: &str| Write::Put {
+        key: key.to_owned(),
+        value: format!("k8s:io.kubernetes.pod.namespace={namespace};").into_bytes(),
+    };
+    let store = Store::start(LANDBRIDGE).await;
+    let client = store.client();
+    let mut reader = Reader::start(&store, &client, RecordSelection::default()).await;
+
+    let records = vec![
+        put(SHOP_IDENTITY, "shop"),
+        put(SHOP_SERVICES[0], ""),
+        put(SHOP_SERVICES[1], ""),
+        put(BANK_IDENTITY, "bank"),
+        put(BANK_SERVICE, ""),
+    ];
+    reader.write(records.clone()).await;
+    assert_eq!(reader.optional_keys(), BTreeSet::new());
+
+    let shop = || "shop".into();
+    let cases: [(&str, Topic, &[&str]); 7] = [
+        (ANY_CLUSTER, Topic::ServicesIn(shop()), &SHOP_SERVICES),
+        ("b", Topic::ServicesIn(shop()), &SHOP_SERVICES[1..]),
+        (
+            "b",
+            Topic::Namespace(shop()),
+            &[SHOP_IDENTITY, SHOP_SERVICES[1]],
+        ),
+        ("b", Topic::AllIdentities, &[SHOP_IDENTITY, BANK_IDENTITY]),
+        ("b", Topic::Identity(2), &[BANK_IDENTITY]),
+        ("b-2", Topic::All, &[BANK_SERVICE, SHOP_SERVICES[0]]),
+        (ANY_CLUSTER, Topic::IdentitiesIn(shop()), &[SHOP_IDENTITY]),
+    ];
+    for (cluster, topic, expected) in cases {
+        let case = format!("{topic:?} in {cluster}");
+        reader.select(RecordSelection::of(cluster, topic)).await;
+        assert!(
+            reader.optional_keys().iter().eq(expected),
+            "listing of {case}"
+        );
+
+        let before_writes = reader.view.keys[MARKER].mod_revision;
+        reader.write(records.clone()).await;
+        let mut delivered = reader.view.keys.values();
+        assert!(
+            delivered.all(|record| record.mod_revision > before_writes),
+            "{case}"
+        );
+        assert!(
+            reader.optional_keys().iter().eq(expected),
+            "watch of {case}"
+        );
+    }
+
+    // The two numbers are reused in the other namespace.
+    let writes = vec![put(SHOP_IDENTITY, "bank"), put(BANK_IDENTITY, "shop")];
+    reader.write(writes).await;
+    assert!(reader.optional_keys().iter().eq([BANK_IDENTITY]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -300,12 +371,12 @@ async fn random_writes_and_selections_end_with_the_selected_pods() {
 
     let store = Store::start(LANDBRIDGE).await;
     let client = store.client();
-    let mut reader = Reader::start(&store, &client, PodSelection::default()).await;
+    let mut reader = Reader::start(&store, &client, RecordSelection::default()).await;
     let mut rng = fastrand::Rng::with_seed(7);
 
     for _ in 0..30 {
         // Selections change while writes are on their way.
-        let mut selection = PodSelection::default();
+        let mut selection = RecordSelection::default();
         for _ in 0..8 {
             let cluster = CLUSTERS[rng.usize(..CLUSTERS.len())];
             let pod = Pod {
@@ -322,16 +393,16 @@ async fn random_writes_and_selections_end_with_the_selected_pods() {
             client.apply(vec![write]).await.unwrap();
 
             match rng.u8(..16) {
-                0 => selection.add_cluster(cluster),
-                1..4 => selection.add_identity(cluster, NumericIdentity(rng.u32(1..5))),
-                4..7 => selection.add_address(cluster, pod.address().into()),
+                0 => selection.insert(cluster, Topic::All),
+                1..4 => selection.insert(cluster, Topic::PodsWith(rng.u32(1..5))),
+                4..7 => selection.insert(cluster, Topic::PodAt(pod.address().into())),
                 _ => continue,
             }
             reader.selection.send_replace(Arc::new(selection.clone()));
         }
 
         // An address that no other round has makes this selection unique.
-        selection.add_address("d", Ipv4Addr::from_bits(rng.u32(..)).into());
+        selection.insert("d", Topic::PodAt(Ipv4Addr::from_bits(rng.u32(..)).into()));
         reader.select(selection.clone()).await;
 
         let stored = client.list(PREFIX).await.unwrap().key_values;
@@ -364,7 +435,7 @@ async fn etcd_delivers_all_pods() {
         .unwrap();
 
     let mut reader = Reader::start(&store, &client, identities(&[100])).await;
-    reader.select(PodSelection::default()).await;
+    reader.select(RecordSelection::default()).await;
     reader.write(vec![pod(3).put(300)]).await;
     reader.assert_has(&[1, 2, 3]);
 }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_kvstore_client::{Feed, FeedEvent, KeyValue};
-use landbridge_kvstore_schema::PodSelection;
+use landbridge_kvstore_schema::RecordSelection;
 use tokio::time::timeout;
 
 /// The current keys, and a log of the events.
@@ -18,7 +18,7 @@ pub(crate) struct View {
     pub(crate) synced: u32,
     pub(crate) interrupted: u32,
     pub(crate) progress: i64,
-    pub(crate) selected: Option<Arc<PodSelection>>,
+    pub(crate) selected: Option<Arc<RecordSelection>>,
 }
 
 impl View {

@@ -41,7 +41,7 @@ pub struct IpIdentityPair {
     /// Cilium ignores this field. Entries beyond the limits of [`WantedLabels`] are omitted.
     pub pod_labels: BTreeMap<String, Option<String>>,
     /// Whether the address is in a pod CIDR of the node at `host_ip`. Other nodes can then reach
-    /// the pod without this record, and read it only [if they need it](crate::PodSelection).
+    /// the pod without this record, and read it only [if they need it](crate::RecordSelection).
     ///
     /// Cilium neither sets nor reads this field.
     pub is_in_pod_cidr: bool,
@@ -90,19 +90,25 @@ impl IpIdentityPair {
         })
     }
 
-    /// Returns the identity in an encoded record that has [`Self::is_in_pod_cidr`] set.
+    /// Returns the identity and the namespace in an encoded record that has [`Self::is_in_pod_cidr`]
+    /// set.
     ///
     /// This avoids the cost of decoding by relying on the layout that [`Self::encode`] produces.
     /// A record with another layout yields `None`, and is therefore delivered to all readers.
-    pub(crate) fn identity_if_in_pod_cidr(value: &[u8]) -> Option<NumericIdentity> {
+    pub(crate) fn owner_if_in_pod_cidr(value: &[u8]) -> Option<(NumericIdentity, &str)> {
         const LAST_FIELD: &[u8] = br#","LandbridgeInPodCIDR":true}"#;
         /// Only the fields `IP`, `Mask` and `HostIP` precede the identity, and they have no commas.
         const IDENTITY_INDEX: usize = 3;
 
         let mut fields = value.strip_suffix(LAST_FIELD)?.split(|byte| *byte == b',');
         let digits = fields.nth(IDENTITY_INDEX)?.strip_prefix(br#""ID":"#)?;
-        let identity = std::str::from_utf8(digits).ok()?.parse().ok()?;
-        Some(NumericIdentity(identity))
+        let identity = str::from_utf8(digits).ok()?.parse().ok()?;
+
+        // The free text before the namespace cannot imitate this field, because its quotes are escaped.
+        let quoted = fields.find_map(|field| field.strip_prefix(br#""K8sNamespace":""#))?;
+        let namespace = str::from_utf8(quoted.strip_suffix(b"\"")?).ok()?;
+
+        Some((NumericIdentity(identity), namespace))
     }
 
     /// Decodes and validates the IP-to-identity record that the cluster `origin` published for `ip`.
@@ -146,7 +152,7 @@ struct Wire {
     named_ports: Zero<Vec<WireNamedPort>>,
     #[serde(rename = "LandbridgeLabels", skip_serializing_if = "Zero::is_zero")]
     pod_labels: Zero<BTreeMap<String, Option<String>>>,
-    /// This has to remain the last field. See [`IpIdentityPair::identity_if_in_pod_cidr`].
+    /// This has to remain the last field. See [`IpIdentityPair::owner_if_in_pod_cidr`].
     #[serde(rename = "LandbridgeInPodCIDR", skip_serializing_if = "Zero::is_zero")]
     is_in_pod_cidr: Zero<bool>,
 }

@@ -11,6 +11,8 @@ use crate::rejection::Rejection;
 
 /// Key of the label with the pod's cluster. Its source is `k8s` (Cilium `pkg/k8s/apis/cilium.io`).
 pub const CLUSTER_LABEL: &str = "io.cilium.k8s.policy.cluster";
+/// Key of the label with the pod's namespace (Cilium `pkg/k8s/apis/cilium.io`, `PodNamespaceLabel`).
+pub const NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
 
 /// Source of a label that was written without one (Cilium `pkg/labels`, `LabelSourceUnspec`).
 const UNSPECIFIED: &str = "unspec";

@@ -6,8 +6,8 @@
 
 mod golden;
 mod landbridge;
-mod pod_selection;
 mod properties;
 mod rejections;
 mod samples;
+mod selection;
 mod traffic;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use landbridge_kvstore_schema::PodSelection;
+use landbridge_kvstore_schema::RecordSelection;
 use landbridge_kvstore_store::{
     LeaseId, Op, RangeRequest, Store, StoreError, TxnLimits, TxnRequest, TxnResponse,
 };
@@ -99,7 +99,7 @@ impl Service {
         &self,
         permissions: &Permissions,
         request: RangeRequest,
-        selection: PodSelection,
+        selection: RecordSelection,
         scope: Scope,
     ) -> Result<Response<pb::RangeResponse>, Status> {
         let permit = self.scan_permit().await;
@@ -232,9 +232,9 @@ impl pb::kv_server::Kv for Service {
             .await?;
 
         wait_for_room(buffers.as_ref()).await;
-        if let Some(selection) = selection::decode(&wire_request.pod_selection)? {
-            let scope = if wire_request.only_selected_pods {
-                Scope::OnlyPods
+        if let Some(selection) = selection::decode(&wire_request.record_selection)? {
+            let scope = if wire_request.only_selected_records {
+                Scope::OnlySelected
             } else {
                 Scope::WithOtherRecords
             };

@@ -1,4 +1,5 @@
-//! Leaves the pods that a client has not [selected](PodSelection) out of its listings and watches.
+//! Leaves the optional records that a client has not [selected](RecordSelection) out of its listings
+//! and watches.
 //!
 //! This is an extension of etcd's API. The client adds a field to its range and watch requests,
 //! which etcd ignores. The response to a range request says that the selection was applied.
@@ -6,14 +7,14 @@
 //! Invariants:
 //! - A selection only removes records. Permissions are checked as without it.
 //! - A watch gets an event if the key's old version or its new version is selected, so the client
-//!   also learns when a pod leaves the selection.
+//!   also learns when a record leaves the selection.
 //! - One range request scans a bounded number of records.
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
-    ClusterPods, OptionalPod, PEER_IP_PREFIX, PodSelection, SelectedKeys,
+    ANY_CLUSTER, Kind, Layout, OptionalRecord, RecordSelection, SelectedKeys, Topic,
 };
 use landbridge_kvstore_store::{
     Event, KeyRange, KeyValue, RangeRequest, RangeResponse, Store, StoreError,
@@ -21,20 +22,20 @@ use landbridge_kvstore_store::{
 use tonic::Status;
 
 /// The metadata of a range response for which the selection was applied.
-pub(super) const APPLIED_HEADER: &str = "landbridge-pod-selection";
+pub(super) const APPLIED_HEADER: &str = "landbridge-record-selection";
 
 /// The maximum number of records that one range request scans, which takes a few milliseconds.
 const MAX_SCANNED: usize = 20_000;
-/// The size of the filter of each watch. It rules out 97 % of the look-ups for 250 entries.
+/// The size of the filter of each watch. It rules out 97 % of the look-ups for 250 topics.
 const FILTER_WORDS: usize = 128;
 
 /// Which records a listing contains.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// The selected pods, and all records that are not optional.
+    /// The selected records, and all records that are not optional.
     WithOtherRecords,
-    /// Only the selected pods. A client lists these when its selection grows.
-    OnlyPods,
+    /// Only the selected records. A client lists these when its selection grows.
+    OnlySelected,
 }
 
 /// The selection of a watch, prepared for being compared with every event.
@@ -42,44 +43,41 @@ pub(super) enum Scope {
 /// With a thousand watches, searching each selection would take most of the store's time. A Bloom
 /// filter with one hash function rules out most events first.
 #[derive(Debug)]
-pub(super) struct WatchedPods {
-    selection: PodSelection,
-    /// Has a bit set for each whole cluster, identity and address in `selection`.
+pub(super) struct WatchedRecords {
+    selection: RecordSelection,
+    /// Has a bit set for each topic in `selection`.
     filter: [u64; FILTER_WORDS],
 }
 
-/// The position of a cluster, an identity or an address in the filter of a [`WatchedPods`].
+/// The position of a topic in the filter of a [`WatchedRecords`].
 #[derive(Clone, Copy, Debug)]
 struct FilterBit {
     word: usize,
     mask: u64,
 }
 
-/// The pod in one version of a record, with the bits of its cluster, identity and address.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct HashedPod<'a> {
-    pod: OptionalPod<'a>,
-    bits: [FilterBit; 3],
+/// One version of an optional record, with the bits of its topics.
+#[derive(Clone, Debug)]
+pub(super) struct HashedRecord<'a> {
+    record: OptionalRecord<'a>,
+    bits: Vec<FilterBit>,
 }
 
 /// The watches that an event is for.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug)]
 pub(super) enum Audience<'a> {
     Everyone,
-    /// The watches that have selected the pod in the key's old or new version.
-    Selecting {
-        old: Option<HashedPod<'a>>,
-        new: Option<HashedPod<'a>>,
-    },
+    /// The watches that have selected one of these versions of the record.
+    Selecting(Vec<HashedRecord<'a>>),
 }
 
 /// Decodes the selection in a request. Returns `None` if the request has none.
-pub(super) fn decode(field: &[u8]) -> Result<Option<PodSelection>, Status> {
+pub(super) fn decode(field: &[u8]) -> Result<Option<RecordSelection>, Status> {
     if field.is_empty() {
         return Ok(None);
     }
 
-    match PodSelection::decode(field) {
+    match RecordSelection::decode(field) {
         Ok(selection) => Ok(Some(selection)),
         Err(error) => Err(Status::invalid_argument(error.to_string())),
     }
@@ -93,20 +91,15 @@ pub(super) fn decode(field: &[u8]) -> Result<Option<PodSelection>, Status> {
 pub(super) fn page(
     store: &Store,
     request: &RangeRequest,
-    selection: &PodSelection,
+    selection: &RecordSelection,
     scope: Scope,
 ) -> Result<RangeResponse, StoreError> {
     let ranges = match scope {
         Scope::WithOtherRecords => vec![request.range.clone()],
-        Scope::OnlyPods => {
-            let ranges = selection.keys().into_iter().map(key_range);
-            ranges
-                .filter_map(|range| range.intersection(&request.range))
-                .collect()
-        }
+        Scope::OnlySelected => selected_ranges(store, request, selection)?,
     };
-    let is_wanted = |record: &KeyValue| match OptionalPod::of_record(record.key(), record.value()) {
-        Some(pod) => selection.includes(pod),
+    let is_wanted = |record: &KeyValue| match OptionalRecord::new(record.key(), record.value()) {
+        Some(record) => selection.includes(&record),
         None => scope == Scope::WithOtherRecords,
     };
     let limit = usize::try_from(request.limit).unwrap_or_default();
@@ -132,6 +125,53 @@ pub(super) fn page(
     Ok(response)
 }
 
+/// Returns the parts of the requested range that may have selected records, in key order.
+fn selected_ranges(
+    store: &Store,
+    request: &RangeRequest,
+    selection: &RecordSelection,
+) -> Result<Vec<KeyRange>, StoreError> {
+    let mut ranges = Vec::new();
+
+    for layout in [Layout::Cache, Layout::State] {
+        let owners = service_owners(store, request, layout)?;
+        let parts = selection.keys(layout, &owners).into_iter().map(key_range);
+        ranges.extend(parts.filter_map(|part| part.intersection(&request.range)));
+    }
+    Ok(ranges)
+}
+
+/// Returns the clusters that have service records below `layout` in the requested range. It reads
+/// one key of each cluster.
+fn service_owners(
+    store: &Store,
+    request: &RangeRequest,
+    layout: Layout,
+) -> Result<Vec<String>, StoreError> {
+    let prefix = layout.prefix_of(Kind::Services);
+    let end = Bytes::from(prefix.range_end());
+
+    let mut owners = Vec::new();
+    let mut start = prefix.as_str().as_bytes().to_vec();
+    while let Some(rest) = KeyRange::new(start.into(), end.clone()).intersection(&request.range) {
+        let Some(record) = store.scan(&rest, request.revision)?.next() else {
+            break;
+        };
+
+        let path = &record.key()[prefix.as_str().len()..];
+        let Some(owner_len) = path.iter().position(|byte| *byte == b'/') else {
+            start = [record.key(), &[0]].concat();
+            continue;
+        };
+
+        // The character `0` follows the slash in ASCII.
+        let owner = &path[..owner_len];
+        start = [prefix.as_str().as_bytes(), owner, b"0"].concat();
+        owners.push(String::from_utf8_lossy(owner).into_owned());
+    }
+    Ok(owners)
+}
+
 fn key_range(keys: SelectedKeys) -> KeyRange {
     if keys.is_prefix {
         KeyRange::prefix(keys.key.as_bytes())
@@ -140,42 +180,35 @@ fn key_range(keys: SelectedKeys) -> KeyRange {
     }
 }
 
-impl WatchedPods {
-    pub(super) fn new(selection: PodSelection) -> Self {
-        let PodSelection::Clusters(clusters) = &selection else {
-            return Self {
-                selection,
-                filter: [u64::MAX; FILTER_WORDS],
-            };
-        };
-
+impl WatchedRecords {
+    pub(super) fn new(selection: RecordSelection) -> Self {
         let mut filter = [0; FILTER_WORDS];
-        let mut set = |bit: FilterBit| filter[bit.word] |= bit.mask;
-        for (cluster, pods) in clusters {
-            match pods {
-                ClusterPods::All => set(FilterBit::of(cluster.as_str())),
-                ClusterPods::Some {
-                    identities,
-                    addresses,
-                } => {
-                    identities.iter().map(FilterBit::of).for_each(&mut set);
-                    addresses.iter().map(FilterBit::of).for_each(&mut set);
-                }
-            }
+        for (cluster, topic) in selection.iter() {
+            let bit = FilterBit::of(cluster, topic);
+            filter[bit.word] |= bit.mask;
+        }
+
+        if selection.has(ANY_CLUSTER, &Topic::All) {
+            filter.fill(u64::MAX);
         }
         Self { selection, filter }
     }
 
-    fn includes(&self, hashed: &HashedPod<'_>) -> bool {
+    fn includes(&self, hashed: &HashedRecord<'_>) -> bool {
         let is_set = |bit: &FilterBit| self.filter[bit.word] & bit.mask != 0;
-        hashed.bits.iter().any(is_set) && self.selection.includes(hashed.pod)
+        hashed.bits.iter().any(is_set) && self.selection.includes(&hashed.record)
     }
 }
 
 impl FilterBit {
-    fn of(entry: impl Hash) -> Self {
+    /// Only the bit of a whole cluster depends on the cluster. So other topics have the same bit
+    /// whether they are selected in one cluster or in all.
+    fn of(cluster: &str, topic: &Topic<'_>) -> Self {
         let mut hasher = DefaultHasher::new();
-        entry.hash(&mut hasher);
+        match topic {
+            Topic::All => cluster.hash(&mut hasher),
+            _ => topic.hash(&mut hasher),
+        }
         let [word, bit, ..] = hasher.finish().to_le_bytes();
 
         Self {
@@ -185,51 +218,86 @@ impl FilterBit {
     }
 }
 
-impl<'a> HashedPod<'a> {
-    fn new(pod: OptionalPod<'a>) -> Self {
-        let bits = [
-            FilterBit::of(pod.cluster),
-            FilterBit::of(pod.identity.0),
-            FilterBit::of(pod.address),
-        ];
-        Self { pod, bits }
+impl<'a> HashedRecord<'a> {
+    /// Returns `None` if the record is not optional.
+    fn new(key: &'a [u8], value: &'a [u8]) -> Option<Self> {
+        let record = OptionalRecord::new(key, value)?;
+        let topics = record.topics();
+        let bits = topics.map(|topic| FilterBit::of(record.cluster, &topic));
+
+        Some(Self {
+            record,
+            bits: bits.collect(),
+        })
     }
 }
 
-impl<'a> Audience<'a> {
-    /// Whether [`Audience::of`] can return anything but [`Audience::Everyone`]. This needs no store.
+/// An event together with the version of its record that it replaces, from which its [`Audience`]
+/// follows.
+#[derive(Debug)]
+pub(super) struct Transition<'a> {
+    event: &'a Event,
+    previous: Previous,
+}
+
+#[derive(Debug)]
+enum Previous {
+    Missing,
+    Version(KeyValue),
+    /// The version is compacted, or was not read because the record is never optional.
+    Unknown,
+}
+
+impl<'a> Transition<'a> {
+    /// Whether the audience of an event can be anything but [`Audience::Everyone`]. This needs no
+    /// store.
     pub(super) fn may_be_limited(event: &Event) -> bool {
-        event.key().starts_with(PEER_IP_PREFIX.as_bytes())
+        OptionalRecord::may_have_key(event.key())
     }
 
-    pub(super) fn of(event: &'a Event, store: &Store) -> Self {
-        Self::selecting(event, store).unwrap_or(Self::Everyone)
+    /// Reads the version that `event` replaces.
+    pub(super) fn read(event: &'a Event, store: &Store) -> Self {
+        let range = KeyRange::Single(Bytes::copy_from_slice(event.key()));
+        let previous = match store.scan(&range, event.revision() - 1) {
+            Ok(mut versions) => versions
+                .next()
+                .cloned()
+                .map_or(Previous::Missing, Previous::Version),
+            Err(_) => Previous::Unknown,
+        };
+        Self { event, previous }
     }
 
-    /// Returns `None` if a version of the record is not optional. That includes an old version
-    /// that is compacted, because any client may have it.
-    fn selecting(event: &'a Event, store: &Store) -> Option<Self> {
-        let key = event.key();
-        let pod_in = |version: Option<&KeyValue>| match version {
-            Some(record) => {
-                OptionalPod::of_record(key, record.value()).map(|pod| Some(HashedPod::new(pod)))
-            }
-            None => Some(None),
+    /// Returns a transition that is for all watches.
+    pub(super) const fn unlimited(event: &'a Event) -> Self {
+        Self {
+            event,
+            previous: Previous::Unknown,
+        }
+    }
+
+    /// Returns [`Audience::Everyone`] if a version of the record is not optional. That includes an
+    /// old version that is compacted, because any client may have it.
+    pub(super) fn audience(&self) -> Audience<'_> {
+        let previous = match &self.previous {
+            Previous::Missing => None,
+            Previous::Version(version) => Some(version),
+            Previous::Unknown => return Audience::Everyone,
         };
 
-        let new = pod_in(event.put())?;
-        let range = KeyRange::Single(Bytes::copy_from_slice(key));
-        let old = pod_in(store.scan(&range, event.revision() - 1).ok()?.next())?;
-        Some(Self::Selecting { old, new })
+        let versions = previous.into_iter().chain(self.event.put());
+        let records = versions.map(|version| HashedRecord::new(version.key(), version.value()));
+        records
+            .collect::<Option<_>>()
+            .map_or(Audience::Everyone, Audience::Selecting)
     }
+}
 
-    pub(super) fn includes(&self, watched: &WatchedPods) -> bool {
+impl Audience<'_> {
+    pub(super) fn includes(&self, watched: &WatchedRecords) -> bool {
         match self {
             Self::Everyone => true,
-            Self::Selecting { old, new } => {
-                let mut pods = old.iter().chain(new);
-                pods.any(|pod| watched.includes(pod))
-            }
+            Self::Selecting(versions) => versions.iter().any(|version| watched.includes(version)),
         }
     }
 }

@@ -343,7 +343,7 @@ impl Mesh {
         let (rules_by_subject, policy) =
             self.rule_sets_of(&mut policies, &self.records.last_pods, topology);
         self.policies = policies;
-        self.pod_interest.note_compiled_policies();
+        self.interest.note_compiled_policies();
 
         let mut endpoints = self.pod_endpoints(&rules_by_subject);
         let host_endpoint = self.host_endpoint(&rules_by_subject);

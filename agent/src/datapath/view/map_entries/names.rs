@@ -7,7 +7,7 @@ use landbridge_agent_mesh::{AddressName, MapContents, Mesh};
 use landbridge_bpf_maps::{
     Address, CidrKey, IPV4_PREFIX_BITS, PeerKind, PolicyKey, PolicySet, identity,
 };
-use landbridge_kvstore_schema::{CLUSTER_LABEL, Labels, NumericIdentity};
+use landbridge_kvstore_schema::{CLUSTER_LABEL, Labels, NAMESPACE_LABEL, NumericIdentity};
 
 use crate::datapath::view::protocol::protocol_name;
 
@@ -124,7 +124,6 @@ fn peer(mesh: &Mesh, key: &PolicyKey) -> String {
 
 /// Describes the pods with an identity, such as `app=web in shop of cluster a`.
 fn pods(mesh: &Mesh, number: u32) -> String {
-    const NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
     let Some(labels) = mesh.identity_labels(number) else {
         return format!("identity {number}");
     };

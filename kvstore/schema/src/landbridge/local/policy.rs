@@ -15,8 +15,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::landbridge::{LandbridgeRecord, folder, is_default, namespaced_key};
 use crate::{
-    Area, DnsPattern, IpPrefix, KeyPrefix, Labels, LandbridgeKey, Layer7Rules, NamespacedName,
-    ObjectName, Protocol,
+    Area, CLUSTER_LABEL, ClusterName, DnsPattern, IpPrefix, KeyPrefix, Label, Labels,
+    LandbridgeKey, Layer7Rules, NamespacedName, ObjectName, Protocol,
 };
 
 const FOLDER: &str = "policies";
@@ -397,6 +397,43 @@ impl Selector {
             .iter()
             .all(|expression| expression.holds(labels))
     }
+
+    /// Whether the selector may match a pod of which only the cluster is known.
+    pub fn may_select_in(&self, cluster: &ClusterName) -> bool {
+        let labels = Labels::from_iter([Label::cluster(cluster)]);
+
+        let expressions = self.expressions.iter();
+        expressions
+            .filter(|expression| expression.key.key == CLUSTER_LABEL)
+            .all(|expression| expression.holds(&labels))
+    }
+
+    /// Returns the clusters in which the selector matches every pod, or `None` unless it selects by
+    /// cluster alone. Every security identity has a label with the name of its cluster.
+    pub fn whole_clusters(&self) -> Option<WholeClusters<'_>> {
+        let expression = match &self.expressions[..] {
+            [] => return Some(WholeClusters::All),
+            [expression] => expression,
+            _ => return None,
+        };
+
+        let LabelKey { source, key } = &expression.key;
+        if key != CLUSTER_LABEL || source.as_ref().is_some_and(|source| source != "k8s") {
+            return None;
+        }
+        match expression.operator {
+            LabelOperator::Exists => Some(WholeClusters::All),
+            LabelOperator::In => Some(WholeClusters::Named(&expression.values)),
+            LabelOperator::NotIn | LabelOperator::DoesNotExist => None,
+        }
+    }
+}
+
+/// The clusters in which a label selector matches every pod.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WholeClusters<'a> {
+    All,
+    Named(&'a [String]),
 }
 
 /// A single requirement in a label selector, consisting of a key, an operator and values.

@@ -123,6 +123,12 @@ pub struct LocalBackendPort {
 impl LandbridgeRecord for LocalService {}
 
 impl LocalService {
+    /// Whether the service with this `name` uses backends of other clusters, because it is global or
+    /// the import of a `ServiceExport`.
+    pub fn uses_peers(&self, name: &NamespacedName) -> bool {
+        self.global || name.exported_name().is_some()
+    }
+
     pub fn key(service: &NamespacedName) -> LandbridgeKey {
         namespaced_key(Area::Local, FOLDER, service)
     }

@@ -3,7 +3,7 @@
 //! Invariants:
 //! - A delta refers to the version of the key that directly precedes the event. If that version is
 //!   compacted, the event keeps its value.
-//! - The IP records of peers never get a delta, because a client with a selection of pods may lack
+//! - Optional pods and identities never get a delta, because a client with a selection may lack
 //!   their previous version.
 //! - All watches share the recent deltas, so the store normally computes each of them once.
 
@@ -13,7 +13,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use imara_diff::{Algorithm, Diff, InternedInput};
-use landbridge_kvstore_schema::{PEER_IP_PREFIX, ValueDelta, ValueEdit};
+use landbridge_kvstore_schema::{OptionalRecord, ValueDelta, ValueEdit};
 use landbridge_kvstore_store::{Fields, KeyRange, KeyValue, Store};
 use prost::Message as _;
 
@@ -57,7 +57,7 @@ impl Deltas {
     /// possible or would save little.
     pub(super) fn event(&self, record: &KeyValue, store: &impl ReadStore) -> Option<mvccpb::Event> {
         let is_large = record.value().len() >= ValueDelta::MIN_BASE_BYTES;
-        if !is_large || record.key().starts_with(PEER_IP_PREFIX.as_bytes()) {
+        if !is_large || OptionalRecord::has_topics_in_value(record.key()) {
             return None;
         }
 

@@ -28,7 +28,7 @@ use super::deltas::Deltas;
 use super::inbox::{Inbox, InboxContents};
 use super::watches::ReadStore;
 use crate::engine::{ChangeFeed, Engine, NextChanges};
-use crate::grpc::selection::{Audience, WatchedPods};
+use crate::grpc::selection::{Transition, WatchedRecords};
 
 /// The maximum number of revisions that are dispatched to watch streams before the affected streams
 /// are woken.
@@ -59,7 +59,7 @@ struct RegisteredWatch {
     inbox: Arc<Inbox>,
     id: i64,
     filter: WatchFilter,
-    selection: Option<Arc<WatchedPods>>,
+    selection: Option<Arc<WatchedRecords>>,
 }
 
 impl Registry {
@@ -71,14 +71,15 @@ impl Registry {
         store: &impl ReadStore,
         inboxes_to_wake: &mut Vec<Arc<Inbox>>,
     ) {
-        // The store is read at most once for each event, and only for watches that select pods.
-        let audience = LazyCell::new(|| {
-            if Audience::may_be_limited(event) {
-                store.read(|store| Audience::of(event, store))
+        // The store is read at most once for each event, and only for watches with a selection.
+        let transition = LazyCell::new(|| {
+            if Transition::may_be_limited(event) {
+                store.read(|store| Transition::read(event, store))
             } else {
-                Audience::Everyone
+                Transition::unlimited(event)
             }
         });
+        let audience = LazyCell::new(|| transition.audience());
 
         self.index.matching(event.key(), |watch: &RegisteredWatch| {
             let selection = watch.selection.as_deref();
@@ -239,7 +240,7 @@ impl HubStream {
         watch_id: i64,
         range: KeyRange,
         filter: WatchFilter,
-        selection: Option<Arc<WatchedPods>>,
+        selection: Option<Arc<WatchedRecords>>,
     ) -> Registration {
         let watch = RegisteredWatch {
             inbox: Arc::clone(&self.inbox),

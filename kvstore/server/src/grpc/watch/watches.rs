@@ -30,7 +30,7 @@ use super::delivery::{Delivery, Format};
 use super::hub::{HubStream, Registration};
 use crate::access::{AccessError, Permissions};
 use crate::engine::Engine;
-use crate::grpc::selection::{self, Audience, WatchedPods};
+use crate::grpc::selection::{self, Transition, WatchedRecords};
 use crate::planted::{PlantedBug, planted};
 
 /// The watch ID in responses about the whole stream, or about a watch that was not created.
@@ -74,8 +74,8 @@ pub(super) struct Watches {
 struct Watch {
     watcher: Watcher,
     range: KeyRange,
-    /// The pods whose optional records the client wants, or `None` for all.
-    selection: Option<Arc<WatchedPods>>,
+    /// The optional records that the client wants, or `None` for all.
+    selection: Option<Arc<WatchedRecords>>,
     /// The start revision that the client requested, or 0 if the client did not specify one.
     start: i64,
     format: Format,
@@ -258,9 +258,9 @@ impl Watches {
             return Err("mvcc: required revision has been compacted".to_owned());
         }
 
-        let selection = selection::decode(&request.pod_selection)
+        let selection = selection::decode(&request.record_selection)
             .map_err(|status| status.message().to_owned())?
-            .map(|selection| Arc::new(WatchedPods::new(selection)));
+            .map(|selection| Arc::new(WatchedRecords::new(selection)));
         let id = self.assign_id(request.watch_id)?;
 
         // Register the watch before reading the store, so that every later change is dispatched to
@@ -617,8 +617,8 @@ impl Watches {
     }
 }
 
-/// Removes the events about pods outside `selection` from a step through the store's history.
-fn only_selected(step: WatchStep, selection: Option<&WatchedPods>, store: &Store) -> WatchStep {
+/// Removes the events about records outside `selection` from a step through the store's history.
+fn only_selected(step: WatchStep, selection: Option<&WatchedRecords>, store: &Store) -> WatchStep {
     let Some(selection) = selection else {
         return step;
     };
@@ -627,7 +627,10 @@ fn only_selected(step: WatchStep, selection: Option<&WatchedPods>, store: &Store
     };
 
     batch.events.retain(|(event, _)| {
-        !Audience::may_be_limited(event) || Audience::of(event, store).includes(selection)
+        !Transition::may_be_limited(event)
+            || Transition::read(event, store)
+                .audience()
+                .includes(selection)
     });
     if batch.events.is_empty() {
         WatchStep::Behind

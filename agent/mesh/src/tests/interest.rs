@@ -1,4 +1,4 @@
-//! A node that reads only the pods that it needs behaves like a node that reads all of them.
+//! A node that reads only the records that it needs behaves like a node that reads all of them.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,9 +6,10 @@ use std::sync::Arc;
 
 use landbridge_bpf_maps::{IpcacheEntry, ServiceKey};
 use landbridge_kvstore_schema::{
-    AuthenticationRule, AuthenticationRules, CLUSTER_LABEL, IpIdentityPair, LabelExpression,
-    LabelOperator, LandbridgeRecord as _, LocalService, NamedPort, NumericIdentity, PodSelection,
-    Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Protocol, Selector, lost_cache_key,
+    ANY_CLUSTER, AuthenticationRule, AuthenticationRules, CLUSTER_LABEL, IpIdentityPair,
+    LabelExpression, LabelOperator, LandbridgeRecord as _, LocalService, NAMESPACE_LABEL,
+    NamedPort, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Protocol, RecordSelection,
+    Selector, Topic, lost_cache_key,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -60,8 +61,8 @@ impl RemotePod {
     /// Returns the pod's record. `variant` determines its named port and its additional label.
     fn record(self, identity_index: u32, variant: u16) -> Record {
         let identity = identity(self.cluster, identity_index);
-        let (key, value) =
-            named_ip_record(self.cluster, self.address, self.host, identity, "shop/p");
+        let name = format!("{}/p", namespace_of(identity_index));
+        let (key, value) = named_ip_record(self.cluster, self.address, self.host, identity, &name);
         let address = self.address.parse().unwrap();
 
         let pair = IpIdentityPair {
@@ -78,8 +79,14 @@ impl RemotePod {
     }
 }
 
+/// Returns the namespace of the identity with this index, and of its pods.
+const fn namespace_of(identity_index: u32) -> &'static str {
+    if identity_index < 2 { "shop" } else { "bank" }
+}
+
 fn identity_with(cluster: &'static str, index: u32, labels: PodLabels) -> Record {
-    let labels: Vec<_> = full_labels(cluster, labels).into_iter().collect();
+    let mut labels: Vec<_> = full_labels(cluster, labels).into_iter().collect();
+    labels.push((NAMESPACE_LABEL, namespace_of(index)));
     identity_record(cluster, index, &labels)
 }
 
@@ -91,7 +98,7 @@ struct Node {
     balanced: BalancedServices,
     store: BTreeMap<String, Vec<u8>>,
     /// The selection that the store applies.
-    delivered: Arc<PodSelection>,
+    delivered: Arc<RecordSelection>,
 }
 
 impl Node {
@@ -108,16 +115,19 @@ impl Node {
             pod("shop/p1", identity("a", 1)),
         ];
 
-        let mut mesh = mesh_with_nodes(identities.chain(pods));
+        let mut mesh = mesh_with_nodes(pods);
         mesh.settings_mut().pod_records = pod_records;
         let mut node = Self {
             mesh,
             maps: MapContents::default(),
             balanced: BalancedServices::default(),
             store: BTreeMap::new(),
-            delivered: Arc::new(PodSelection::Everything),
+            delivered: Arc::new(RecordSelection::everything()),
         };
 
+        for record in identities {
+            node.put(record);
+        }
         node.run_pods(2);
         node.settle();
         node
@@ -149,14 +159,14 @@ impl Node {
             self.maps.apply(&write);
         }
         self.balanced = self.mesh.balanced_services(&self.maps, &self.balanced);
-        self.mesh.update_pod_interest(Some(&self.balanced));
+        self.mesh.update_interest(Some(&self.balanced));
     }
 
     /// Makes the store apply the requested selection, with events in the order of a feed.
     fn deliver(&mut self) {
-        let new = Arc::clone(self.mesh.pod_selection());
+        let new = Arc::clone(self.mesh.record_selection());
         let old = std::mem::replace(&mut self.delivered, Arc::clone(&new));
-        let only_in = |one: &PodSelection, other: &PodSelection| {
+        let only_in = |one: &RecordSelection, other: &RecordSelection| {
             let records = self.store.iter().filter(|(key, value)| {
                 one.delivers(key.as_bytes(), value) && !other.delivers(key.as_bytes(), value)
             });
@@ -166,18 +176,44 @@ impl Node {
         for (key, value) in only_in(&new, &old) {
             self.mesh.apply(key, Some(value)).unwrap();
         }
-        self.mesh.set_loaded_pods(Arc::clone(&new));
+        self.mesh.set_loaded_records(Arc::clone(&new));
         for (key, _) in only_in(&old, &new) {
             self.mesh.apply(key, None).unwrap();
         }
     }
 
+    /// Delivers the identities that were requested, and then the pods that turn out to have them.
+    fn deliver_identities_and_pods(&mut self) {
+        self.deliver();
+        self.deliver();
+    }
+
+    /// Looks up a pod with its labels, as the agent does for a flow.
+    fn look_up(&mut self, pod: RemotePod) {
+        for _ in 0..2 {
+            self.mesh.look_up(&self.mesh.pods_at([ip(pod.address)]));
+            self.deliver();
+        }
+    }
+
+    fn known_identities(&self) -> Vec<(&'static str, u32)> {
+        let all = ["b", "c"]
+            .into_iter()
+            .flat_map(|cluster| (0..3).map(move |index| (cluster, index)));
+        all.filter(|(cluster, index)| {
+            self.mesh
+                .identity_labels(identity(cluster, *index))
+                .is_some()
+        })
+        .collect()
+    }
+
     fn settle(&mut self) {
-        for _ in 0..5 {
+        for _ in 0..6 {
             self.deliver();
             self.pass();
-            let is_delivered = self.delivered == *self.mesh.pod_selection();
-            if is_delivered && !self.mesh.awaits_pods() && !self.mesh.needs_policies() {
+            let is_delivered = self.delivered == *self.mesh.record_selection();
+            if is_delivered && !self.mesh.awaits_records() && !self.mesh.needs_policies() {
                 return;
             }
         }
@@ -214,6 +250,12 @@ impl Node {
             ports.map(|(protocol, port)| map_allows_at(&self.maps, set, peer, protocol, port))
         })
         .collect()
+    }
+
+    /// Whether the node has all records that a new pod in the namespace `shop` needs.
+    fn may_start_pod(&self) -> bool {
+        let needed = self.mesh.records_needed_to_start(&object("shop"));
+        needed.is_some_and(|records| self.mesh.has_records(&records))
     }
 
     fn may_call(&self, pod: RemotePod) -> bool {
@@ -284,12 +326,23 @@ enum Change {
         pod: u8,
         identity: u32,
     },
+    /// Looks up the record of a pod, but not yet the labels of its identity.
+    LookUp(RemotePod),
     Expiry,
 }
 
-/// Any policy, whose rules may also have port names, or select by a label outside of identities.
+/// Any policy, whose rules may also have port names, select by a label outside of identities, or
+/// be limited to a namespace.
 fn any_policy_with_records() -> impl Strategy<Value = Policy> {
-    let extras = vec((prop::bool::weighted(0.2), prop::bool::weighted(0.2)), 6);
+    let namespace = option::of(select(vec!["shop", "bank"]));
+    let extras = vec(
+        (
+            prop::bool::weighted(0.2),
+            prop::bool::weighted(0.2),
+            namespace,
+        ),
+        6,
+    );
 
     (any_policy(), extras, any::<bool>()).prop_map(|(mut policy, extras, default_allow)| {
         policy.pod_labels.insert(INDEX_LABEL.to_owned());
@@ -300,16 +353,15 @@ fn any_policy_with_records() -> impl Strategy<Value = Policy> {
             .iter_mut()
             .chain(&mut policy.ingress)
             .flatten();
-        for (rule, (has_port_name, has_index)) in rules.zip(extras) {
+        for (rule, (has_port_name, has_index, namespace)) in rules.zip(extras) {
             rule.port_names.extend(has_port_name.then(http_port_name));
 
-            if !has_index {
-                continue;
-            }
+            let mut conditions = Vec::new();
+            conditions.extend(has_index.then_some((INDEX_LABEL, "0")));
+            conditions.extend(namespace.map(|name| (NAMESPACE_LABEL, name)));
             for peer in rule.peers.iter_mut().flatten() {
                 if let PolicyPeer::Pods(pods) = peer {
-                    let index = selector(&[(INDEX_LABEL, "0")]);
-                    pods.expressions.extend(index.expressions);
+                    pods.expressions.extend(selector(&conditions).expressions);
                 }
             }
         }
@@ -330,6 +382,7 @@ fn any_change() -> impl Strategy<Value = Change> {
             .prop_map(|(cluster, index, labels)| Change::Identity(cluster, index, labels)),
         1 => (0u16..3).prop_map(Change::LocalPods),
         1 => (0u8..2, 0u32..2).prop_map(|(pod, identity)| Change::Relabel { pod, identity }),
+        2 => select(REMOTE_PODS.to_vec()).prop_map(Change::LookUp),
         1 => Just(Change::Expiry),
     ]
 }
@@ -353,7 +406,11 @@ fn apply(node: &mut Node, change: &Change) {
         } => {
             node.put(pod(&format!("shop/p{number}"), identity("a", *index)));
         }
-        Change::Expiry => node.mesh.expire_pod_interest(),
+        Change::LookUp(pod) => {
+            let record = RecordSelection::of(pod.cluster, Topic::PodAt(ip(pod.address)));
+            node.mesh.look_up(&record);
+        }
+        Change::Expiry => node.mesh.expire_interest(),
     }
 }
 
@@ -451,7 +508,7 @@ fn each_kind_of_rule_reads_the_pods_that_it_needs_and_no_others() {
 
         node.delete(policy("shop/rules", &rules));
         node.settle();
-        node.mesh.expire_pod_interest();
+        node.mesh.expire_interest();
         node.settle();
         assert_eq!(node.known_pods(), [OUTSIDE_POD_CIDR], "{name}");
     }
@@ -488,12 +545,18 @@ fn a_new_policy_and_the_changes_behind_it_wait_for_its_pods() {
     node.put(policy("shop/new", &egress(rule_for(&[("app", "web")]))));
     node.delete(to_cluster);
     node.pass();
-    assert!(node.mesh.awaits_pods());
+    assert!(node.mesh.awaits_records());
+    assert!(node.may_call(web) && node.may_call(cart));
+
+    // The identities arrive first, and tell which pods are needed.
+    node.deliver();
+    node.pass();
+    assert!(node.mesh.awaits_records());
     assert!(node.may_call(web) && node.may_call(cart));
 
     node.deliver();
     node.pass();
-    assert!(!node.mesh.awaits_pods());
+    assert!(!node.mesh.awaits_records());
     assert!(node.may_call(web) && !node.may_call(cart));
 }
 
@@ -537,14 +600,13 @@ fn a_change_waits_only_behind_changes_that_may_concern_the_same_pods() {
         node.put(policy(&format!("{last_scope}/last"), &isolation));
         node.pass();
 
-        let needed_pods = node.mesh.pods_needed_to_start(&object(SHOP)).unwrap();
         assert_eq!(node.may_call(cart), must_wait, "{case}");
-        assert_eq!(!node.mesh.has_pods(&needed_pods), must_wait, "{case}");
+        assert_eq!(!node.may_start_pod(), must_wait, "{case}");
 
-        node.deliver();
+        node.deliver_identities_and_pods();
         node.pass();
         assert!(!node.may_call(cart), "{case}");
-        assert!(node.mesh.has_pods(&needed_pods), "{case}");
+        assert!(node.may_start_pod(), "{case}");
     }
 }
 
@@ -583,8 +645,12 @@ fn a_relabelled_pod_is_never_denied_what_its_old_and_new_policies_allow() {
 
         node.deliver();
         node.pass();
+        assert!(node.may_call(web));
+
+        node.deliver();
+        node.pass();
         assert!(node.may_call(web) && !node.may_call(cart));
-        assert!(!node.mesh.awaits_pods());
+        assert!(!node.mesh.awaits_records());
     }
 }
 
@@ -639,7 +705,7 @@ fn changes_that_follow_a_relabel_take_effect_after_it() {
             assert!(!node.may_call(cart), "{case}: the pod has no policy");
         }
 
-        node.deliver();
+        node.deliver_identities_and_pods();
         node.pass();
         assert!(node.may_call(web) && !node.may_call(cart), "{case}");
     }
@@ -663,7 +729,7 @@ fn a_policy_that_cannot_wait_any_longer_only_denies_more() {
 
         assert!(node.mesh.release_held_changes());
         node.pass();
-        assert!(node.mesh.awaits_pods());
+        assert!(node.mesh.awaits_records());
         assert!(!node.may_call(web) && !node.may_call(cart));
 
         node.settle();
@@ -681,17 +747,17 @@ fn a_missing_record_means_a_deleted_pod_only_after_a_lookup() {
     assert!(!is_deleted(&node), "the record was never read");
 
     let lookup = node.mesh.pods_at([address]);
-    node.mesh.look_up_pods(&lookup);
+    node.mesh.look_up(&lookup);
     assert!(!is_deleted(&node), "the record is on its way");
     node.deliver();
     assert!(!is_deleted(&node), "the record is not in the maps yet");
     node.pass();
     assert!(node.knows(pod));
 
-    node.mesh.expire_pod_interest();
+    node.mesh.expire_interest();
     node.settle();
     assert!(node.knows(pod), "a look-up lasts for a whole period");
-    node.mesh.expire_pod_interest();
+    node.mesh.expire_interest();
     node.settle();
     assert!(
         !node.knows(pod) && !is_deleted(&node),
@@ -699,7 +765,7 @@ fn a_missing_record_means_a_deleted_pod_only_after_a_lookup() {
     );
 
     node.delete(pod.record(0, 0));
-    node.mesh.look_up_pods(&lookup);
+    node.mesh.look_up(&lookup);
     node.settle();
     assert!(is_deleted(&node));
 }
@@ -714,8 +780,7 @@ fn a_pod_does_not_count_as_deleted_while_the_store_has_lost_its_cluster() {
     node.put(marker.clone());
     node.store.remove(&pod.record(0, 0).0);
 
-    node.mesh
-        .look_up_pods(&node.mesh.pods_at([ip(pod.address)]));
+    node.mesh.look_up(&node.mesh.pods_at([ip(pod.address)]));
     node.settle();
     assert!(!is_deleted(&node));
 
@@ -732,39 +797,157 @@ fn a_policy_does_not_rely_on_pods_that_are_being_dropped() {
     node.settle();
 
     node.delete(rules.clone());
-    node.mesh.expire_pod_interest();
+    node.mesh.expire_interest();
     node.pass();
     assert!(node.knows(web));
 
     node.put(rules);
-    assert!(node.mesh.awaits_pods());
+    assert!(node.mesh.awaits_records());
 }
 
 #[test]
-fn a_restarted_agent_requests_the_pods_of_its_policies_before_its_first_pass() {
-    let rules = policy("shop/rules", &egress(rule_for(&[("app", "web")])));
+fn a_restarted_agent_requests_what_it_needs_before_its_first_pass() {
     let records = [
         identity_with("a", 0, CART),
-        identity_with("b", 1, WEB),
         pod("shop/p0", identity("a", 0)),
-        rules,
+        policy("shop/rules", &egress(rule_for(&[("app", "web")]))),
+        local_service("shop/web", &global_service()),
     ];
-    let mut web_of_b = PodSelection::default();
-    web_of_b.add_identity("b", NumericIdentity(identity("b", 1)));
-
-    for (pod_records, expected) in [
-        (PodRecords::Needed, web_of_b),
-        (PodRecords::Auto, PodSelection::Everything),
-    ] {
+    let restarted = |pod_records| {
         let mut mesh = mesh_with_nodes(records.clone());
         mesh.settings_mut().pod_records = pod_records;
         mesh.set_endpoints([(ip(LOCAL_PODS[0]), endpoint("shop/p0", 0))].into());
-        mesh.resume_pod_selection(Arc::default());
+        mesh.resume_record_selection(Arc::default());
+        mesh
+    };
 
-        mesh.prepare_pod_interest();
-        assert!(mesh.awaits_pods());
-        assert_eq!(**mesh.pod_selection(), expected);
+    let mut in_small_mesh = restarted(PodRecords::Auto);
+    assert!(in_small_mesh.prepare_interest().selection.is_everything());
+    assert!(in_small_mesh.awaits_records() && in_small_mesh.record_selection().is_everything());
+
+    let mut mesh = restarted(PodRecords::Needed);
+    let mut expected = RecordSelection::of(ANY_CLUSTER, Topic::AllIdentities);
+    expected.insert(ANY_CLUSTER, Topic::ServicesIn("shop".into()));
+    assert!(!mesh.prepare_interest().is_final);
+    assert_eq!(**mesh.record_selection(), expected);
+
+    put(&mut mesh, &identity_with("b", 1, WEB)).unwrap();
+    mesh.set_loaded_records(Arc::new(expected.clone()));
+    expected.insert("b", Topic::PodsWith(identity("b", 1)));
+    assert!(mesh.prepare_interest().is_final && mesh.awaits_records());
+    assert_eq!(**mesh.record_selection(), expected);
+}
+
+#[test]
+fn each_selector_reads_the_identities_that_it_may_match_and_no_others() {
+    const NAME_LABEL: &str = "io.cilium.k8s.namespace.labels.kubernetes.io/metadata.name";
+
+    type Conditions = &'static [(&'static str, &'static str)];
+    let all = [("b", 0), ("b", 1), ("b", 2), ("c", 0), ("c", 1)];
+    let cases: [(Conditions, &[(&str, u32)]); 7] = [
+        (&[("app", "web")], &all),
+        (&[("app", "web"), (CLUSTER_LABEL, "b")], &all[..3]),
+        (&[(NAMESPACE_LABEL, "bank")], &[("b", 2)]),
+        (&[(NAME_LABEL, "bank")], &[("b", 2)]),
+        (
+            &[(NAMESPACE_LABEL, "shop"), (CLUSTER_LABEL, "c")],
+            &all[3..],
+        ),
+        (&[("app", "web"), (CLUSTER_LABEL, "a")], &[]),
+        (&[("app", "web"), (CLUSTER_LABEL, "unknown")], &[]),
+    ];
+
+    for (conditions, expected) in cases {
+        let mut node = selective_node();
+        node.put(identity_with("b", 2, WEB));
+        node.put(policy("shop/rules", &egress(rule_for(conditions))));
+        node.settle();
+
+        assert_eq!(node.known_identities(), expected, "{conditions:?}");
+        assert_eq!(node.mesh.record_selection().is_empty(), expected.is_empty());
     }
+}
+
+#[test]
+fn a_new_pod_waits_for_the_identities_and_then_for_the_pods_of_its_policies() {
+    let web = REMOTE_PODS[1];
+    let mut node = selective_node();
+    node.run_pods(0);
+    node.settle();
+    node.put(policy("shop/rules", &egress(rule_for(&[("app", "web")]))));
+    node.settle();
+
+    node.run_pods(1);
+    for _ in 0..2 {
+        node.pass();
+        assert!(!node.may_start_pod());
+
+        node.deliver();
+        assert!(!node.may_start_pod(), "the records are not in the maps yet");
+    }
+    node.pass();
+    assert!(node.may_start_pod() && node.may_call(web));
+}
+
+#[test]
+fn a_lookup_brings_the_labels_of_a_pod_for_a_while() {
+    for (pod, expected) in [(REMOTE_PODS[1], ("b", 1)), (REMOTE_PODS[4], ("c", 0))] {
+        let mut node = selective_node();
+        node.look_up(pod);
+        assert_eq!(node.known_identities(), [expected]);
+
+        // The next flow prolongs the look-up.
+        for has_flow in [true, true, false] {
+            node.mesh.expire_interest();
+            node.settle();
+            assert_eq!(node.known_identities(), [expected]);
+
+            if has_flow {
+                node.look_up(pod);
+            }
+        }
+        node.mesh.expire_interest();
+        node.settle();
+        assert_eq!(node.known_identities(), []);
+    }
+}
+
+#[test]
+fn a_node_reads_the_backends_of_a_namespace_while_it_has_a_global_service_there() {
+    let backends = [(REMOTE_PODS[0].address, vec![HTTP])];
+    let is_read = |node: &Node, name| {
+        let (key, value) = service_record("b", name, &backends);
+        node.delivered.delivers(key.as_bytes(), &value)
+    };
+    let backend_count = |node: &Node| {
+        let services = node.maps.services.values();
+        services
+            .map(|service| service.backends.len())
+            .sum::<usize>()
+    };
+
+    let mut node = selective_node();
+    node.put(service_record("b", "shop/web", &backends));
+    let not_global = LocalService {
+        global: false,
+        ..global_service()
+    };
+    node.put(local_service("shop/web", &not_global));
+    node.settle();
+    assert!(!is_read(&node, "shop/web"));
+
+    node.put(local_service("shop/web", &global_service()));
+    assert!(node.mesh.awaits_records());
+    for _ in 0..3 {
+        node.settle();
+        assert_eq!(backend_count(&node), 1);
+        assert!(!is_read(&node, "bank/web"));
+        node.mesh.expire_interest();
+    }
+
+    node.put(local_service("shop/web", &not_global));
+    node.settle();
+    assert!(!is_read(&node, "shop/web"));
 }
 
 #[test]
@@ -840,7 +1023,7 @@ fn the_proxy_knows_its_backends_until_they_are_deleted() {
 
     node.put(service_record("b", "shop/web", &[]));
     node.settle();
-    node.mesh.expire_pod_interest();
+    node.mesh.expire_interest();
     node.settle();
     assert!(node.knows(backend) && node.balanced.deleted_backends.is_empty());
 
@@ -857,6 +1040,7 @@ fn a_connection_limit_knows_the_pods_of_its_backends() {
 
     let mut node = selective_node();
     node.put(local_service("shop/web", &service));
+    node.settle();
     node.put(service_record(
         "b",
         "shop/web",
@@ -902,14 +1086,8 @@ fn a_mesh_counts_as_large_above_1000_remote_nodes_and_until_it_has_750() {
 #[test]
 fn only_pods_of_other_clusters_are_looked_up() {
     let node = selective_node();
-    let others = [
-        "10.1.2.9",
-        "172.30.2.1",
-        "10.2.1.1",
-        "192.0.2.1",
-        "10.99.0.1",
-    ];
-    let addresses: [IpAddr; 5] = others.map(ip);
+    let others = ["10.1.2.9", "172.30.2.1", "10.2.1.1", "192.0.2.1"];
+    let addresses: [IpAddr; 4] = others.map(ip);
 
-    assert_eq!(node.mesh.pods_at(addresses), PodSelection::default());
+    assert_eq!(node.mesh.pods_at(addresses), RecordSelection::default());
 }

@@ -1,4 +1,4 @@
-//! Tells the store which pods of other clusters this node needs, and waits for their records.
+//! Tells the store which records of other clusters this node needs, and waits for them.
 //!
 //! The [`Mesh`] decides what is needed. This module adds the time limits: nothing waits for a store
 //! that is unreachable, and nothing waits long for a store that is slow.
@@ -6,8 +6,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use landbridge_agent_mesh::AwaitedRecords;
 use landbridge_checks::{self as checks, Problem};
-use landbridge_kvstore_schema::PodSelection;
+use landbridge_kvstore_schema::RecordSelection;
 use tokio::task::block_in_place;
 use tokio::time::Instant;
 use tracing::info;
@@ -15,7 +16,7 @@ use tracing::info;
 use super::Reconciler;
 use crate::datapath::view::Query;
 
-/// How long changed policies and new pods wait for their records while the store sends no pods.
+/// How long changed policies and new pods wait for their records while the store sends none.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long an operator's question waits for the records of the pods that it concerns.
 const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
@@ -24,23 +25,23 @@ const FLOW_TIMEOUT: Duration = Duration::from_millis(200);
 /// How many queries may wait. Further queries are answered from the records that the node has.
 const MAX_WAITING_QUERIES: usize = 64;
 
-/// The pods that are no longer needed are dropped at this interval.
+/// The records that are no longer needed are dropped at this interval.
 const EXPIRY_INTERVAL: Duration = Duration::from_mins(5);
 /// Flows cause one request to the store in this time, after a burst of [`FLOW_LOOKUP_BURST`].
 const FLOW_LOOKUP_INTERVAL: Duration = Duration::from_secs(1);
 const FLOW_LOOKUP_BURST: u32 = 20;
 
-/// The policies, new pods and queries that wait for the records of pods, with their time limits.
-pub(super) struct PodWaits {
+/// The policies, new pods and queries that wait for records, with their time limits.
+pub(super) struct RecordWaits {
     /// Until when policies and new pods wait, while the node lacks records that they need.
     policy_deadline: Option<Instant>,
     /// Whether the records have not arrived by `policy_deadline`.
     is_overdue: bool,
-    /// The pods that the first reconciliation waits for.
-    first_pass_pods: Option<Arc<PodSelection>>,
+    /// The records that the first reconciliation waits for.
+    first_pass: Option<AwaitedRecords>,
     queries: Vec<WaitingQuery>,
-    /// Whether sockets have to be checked again when the requested records have arrived.
-    is_socket_check_pending: bool,
+    /// The records after whose arrival the sockets have to be checked again.
+    socket_check: Option<RecordSelection>,
     /// When flows will have regained their whole burst of look-ups.
     flow_burst_refilled_at: Instant,
     next_expiry: Instant,
@@ -49,18 +50,18 @@ pub(super) struct PodWaits {
 
 struct WaitingQuery {
     query: Query,
-    pods: PodSelection,
+    records: RecordSelection,
     deadline: Instant,
 }
 
-impl PodWaits {
+impl RecordWaits {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             policy_deadline: None,
             is_overdue: false,
-            first_pass_pods: None,
+            first_pass: None,
             queries: Vec::new(),
-            is_socket_check_pending: false,
+            socket_check: None,
             flow_burst_refilled_at: now,
             next_expiry: now + EXPIRY_INTERVAL,
             was_selective: false,
@@ -94,17 +95,17 @@ impl PodWaits {
         }
 
         let text = format!(
-            "the store has not sent the pods that the node's policies select within {} s, so connections with these \
-             pods are denied: check the load of the apiservers",
+            "the store has not sent the records of other clusters that the node's policies and services need within \
+             {} s, so some connections to these clusters fail: check the load of the apiservers",
             POLICY_TIMEOUT.as_secs()
         );
         Some(Problem::new(&checks::NODE_OBJECTS, text))
     }
 
-    /// Starts, checks or ends the time limit. `expects_pods` says whether the node lacks records
+    /// Starts, checks or ends the time limit. `expects_records` says whether the node lacks records
     /// that a connected store should send.
-    fn update_deadline(&mut self, now: Instant, expects_pods: bool) {
-        if expects_pods {
+    fn update_deadline(&mut self, now: Instant, expects_records: bool) {
+        if expects_records {
             let deadline = *self.policy_deadline.get_or_insert(now + POLICY_TIMEOUT);
             self.is_overdue = now >= deadline;
         } else {
@@ -113,7 +114,7 @@ impl PodWaits {
         }
     }
 
-    /// Records that the store has sent some pods, so that the next request gets the whole time limit.
+    /// Records that the store has sent some records, so that the next request gets the whole time limit.
     fn note_progress(&mut self, now: Instant) {
         if let Some(deadline) = &mut self.policy_deadline {
             *deadline = now + POLICY_TIMEOUT;
@@ -132,36 +133,36 @@ impl PodWaits {
 }
 
 impl Reconciler {
-    /// Answers a query, at once or when the records of the pods that it concerns have arrived.
+    /// Answers a query, at once or when the records that it concerns have arrived.
     pub(super) fn handle_query(&mut self, query: Query) {
-        if !self.mesh.selects_pods() {
+        if !self.mesh.selects_records() {
             return query.answer(self.state());
         }
 
         let now = Instant::now();
-        let pods = query.pods(self.state());
-        let is_missing = !self.mesh.has_pods(&pods);
+        let records = query.records(self.state());
+        let is_missing = !self.mesh.has_records(&records);
         let timeout = match &query {
-            Query::Names { .. } => self.look_up_flows(&pods, now).then_some(FLOW_TIMEOUT),
+            Query::Names { .. } => self.look_up_flows(&records, now).then_some(FLOW_TIMEOUT),
             // Connections to lost nodes have to be closed without delay.
             Query::StaleConnections { .. } => {
-                self.mesh.look_up_pods(&pods);
-                self.pod_waits.is_socket_check_pending |= is_missing;
+                self.mesh.look_up(&records);
+                self.record_waits.socket_check = is_missing.then(|| records.clone());
                 None
             }
             _ => {
-                self.mesh.look_up_pods(&pods);
+                self.mesh.look_up(&records);
                 Some(QUESTION_TIMEOUT)
             }
         };
 
         let can_wait =
-            self.progress.follows_store() && self.pod_waits.queries.len() < MAX_WAITING_QUERIES;
+            self.progress.follows_store() && self.record_waits.queries.len() < MAX_WAITING_QUERIES;
         match timeout {
             Some(timeout) if is_missing && can_wait => {
-                self.pod_waits.queries.push(WaitingQuery {
+                self.record_waits.queries.push(WaitingQuery {
                     query,
-                    pods,
+                    records,
                     deadline: now + timeout,
                 });
             }
@@ -169,52 +170,51 @@ impl Reconciler {
         }
     }
 
-    /// Looks up the pods in flows, within the limits. Returns whether that takes a new request.
-    fn look_up_flows(&mut self, pods: &PodSelection, now: Instant) -> bool {
-        let new_pods = pods.without(self.mesh.pod_selection());
-        self.mesh.look_up_pods(&pods.without(&new_pods));
+    /// Looks up the records for flows, within the limits. Returns whether that takes a new request.
+    fn look_up_flows(&mut self, records: &RecordSelection, now: Instant) -> bool {
+        let new_records = records.without(self.mesh.record_selection());
+        self.mesh.look_up(&records.without(&new_records));
 
-        let is_requested = new_pods.entry_count() > 0
+        let is_requested = !new_records.is_empty()
             && self.mesh.may_look_up_flows()
-            && self.pod_waits.take_flow_lookup(now);
+            && self.record_waits.take_flow_lookup(now);
         if is_requested {
-            self.mesh.look_up_pods(&new_pods);
+            self.mesh.look_up(&new_records);
         }
         is_requested
     }
 
-    /// Handles the store's confirmation that it has delivered the pods in `selection`.
-    pub(super) fn note_loaded_pods(&mut self, selection: Arc<PodSelection>) {
-        self.mesh.set_loaded_pods(selection);
+    /// Handles the store's confirmation that it has delivered the records in `selection`.
+    pub(super) fn note_loaded_records(&mut self, selection: Arc<RecordSelection>) {
+        self.mesh.set_loaded_records(selection);
 
-        self.pod_waits.note_progress(Instant::now());
-        self.are_sockets_stale |= std::mem::take(&mut self.pod_waits.is_socket_check_pending);
+        self.record_waits.note_progress(Instant::now());
         self.is_dirty = true;
     }
 
-    /// Delays the first reconciliation until the pods that it needs have arrived. The policies may
-    /// have changed while no agent was running.
-    pub(super) fn await_pods_of_first_pass(&mut self) {
-        block_in_place(|| self.mesh.prepare_pod_interest());
-        self.pod_waits.first_pass_pods = Some(self.mesh.pods_of_policies());
-        self.progress.set_awaits_pods(true);
+    /// Delays the first reconciliation until the records that it needs have arrived. The policies
+    /// may have changed while no agent was running.
+    pub(super) fn await_records_of_first_pass(&mut self) {
+        self.record_waits.first_pass = Some(block_in_place(|| self.mesh.prepare_interest()));
+        self.progress.set_awaits_records(true);
     }
 
     /// Sends a changed selection to the store, and ends the waits that are over.
-    pub(super) fn follow_pod_interest(&mut self) {
+    pub(super) fn follow_interest(&mut self) {
         let now = Instant::now();
-        if now >= self.pod_waits.next_expiry && self.mesh.selects_pods() {
-            self.pod_waits.next_expiry = now + EXPIRY_INTERVAL;
-            self.mesh.expire_pod_interest();
+        if now >= self.record_waits.next_expiry && self.mesh.selects_records() {
+            self.record_waits.next_expiry = now + EXPIRY_INTERVAL;
+            self.mesh.expire_interest();
             self.is_dirty = true;
         }
 
-        self.publish_pod_selection();
+        self.complete_records_of_first_pass();
+        self.publish_record_selection();
 
-        let could_wait = self.pod_waits.can_wait();
-        let expects_pods = self.mesh.awaits_pods() && self.progress.follows_store();
-        self.pod_waits.update_deadline(now, expects_pods);
-        let can_wait = self.pod_waits.can_wait();
+        let could_wait = self.record_waits.can_wait();
+        let expects_records = self.mesh.awaits_records() && self.progress.follows_store();
+        self.record_waits.update_deadline(now, expects_records);
+        let can_wait = self.record_waits.can_wait();
 
         // The next pass answers the CNI requests that have waited.
         self.is_dirty |= could_wait && !can_wait;
@@ -222,42 +222,80 @@ impl Reconciler {
             self.is_dirty = true;
         }
 
-        let is_over = |pods: &mut Arc<PodSelection>| !can_wait || self.mesh.has_pods(pods);
-        if self.pod_waits.first_pass_pods.take_if(is_over).is_some() {
-            self.progress.set_awaits_pods(false);
+        let is_over =
+            |awaited: &mut AwaitedRecords| !can_wait || self.mesh.has_records(&awaited.selection);
+        if self.record_waits.first_pass.take_if(is_over).is_some() {
+            self.progress.set_awaits_records(false);
+            self.is_dirty = true;
+        }
+
+        let has_arrived = |records: &mut RecordSelection| self.mesh.has_records(records);
+        if self
+            .record_waits
+            .socket_check
+            .take_if(has_arrived)
+            .is_some()
+        {
+            self.are_sockets_stale = true;
             self.is_dirty = true;
         }
     }
 
-    fn publish_pod_selection(&mut self) {
-        let is_selective = self.mesh.selects_pods();
-        if is_selective != self.pod_waits.was_selective {
-            self.pod_waits.was_selective = is_selective;
+    /// Adds the selected pods to what the first reconciliation waits for, once the identities that
+    /// the policies may select have arrived.
+    fn complete_records_of_first_pass(&mut self) {
+        if let Some(awaited) = &mut self.record_waits.first_pass
+            && !awaited.is_final
+            && self.mesh.has_records(&awaited.selection)
+        {
+            awaited.selection = block_in_place(|| self.mesh.prepare_interest()).selection;
+            awaited.is_final = true;
+        }
+    }
+
+    fn publish_record_selection(&mut self) {
+        let is_selective = self.mesh.selects_records();
+        if is_selective != self.record_waits.was_selective {
+            self.record_waits.was_selective = is_selective;
             info!(
                 is_selective,
-                "changed which pods of other clusters are read"
+                "changed which records of other clusters are read"
             );
         }
 
-        let selection = self.mesh.pod_selection();
-        let is_sent = Arc::ptr_eq(selection, &self.plan.pod_selection.borrow());
+        let selection = self.mesh.record_selection();
+        let is_sent = Arc::ptr_eq(selection, &self.plan.record_selection.borrow());
         if !is_sent {
-            self.plan.pod_selection.send_replace(Arc::clone(selection));
+            self.plan
+                .record_selection
+                .send_replace(Arc::clone(selection));
         }
     }
 
     /// Answers the queries whose records are in the BPF maps, or whose time is up.
     pub(super) fn answer_waiting_queries(&mut self) {
         let now = Instant::now();
-        for waiting in std::mem::take(&mut self.pod_waits.queries) {
-            let is_ready = !self.is_dirty && self.mesh.has_pods(&waiting.pods);
 
-            if is_ready || now >= waiting.deadline {
+        for mut waiting in std::mem::take(&mut self.record_waits.queries) {
+            if now >= waiting.deadline || self.has_all_records(&mut waiting) {
                 waiting.query.answer(self.state());
             } else {
-                self.pod_waits.queries.push(waiting);
+                self.record_waits.queries.push(waiting);
             }
         }
+        self.publish_record_selection();
+    }
+
+    /// Whether a query can be answered. If the pods that it has waited for have identities that the
+    /// node does not know, it goes on to wait for these.
+    fn has_all_records(&mut self, waiting: &mut WaitingQuery) -> bool {
+        if self.is_dirty || !self.mesh.has_records(&waiting.records) {
+            return false;
+        }
+
+        waiting.records = waiting.query.records(self.state());
+        self.mesh.look_up(&waiting.records);
+        self.mesh.has_records(&waiting.records)
     }
 }
 
@@ -268,9 +306,9 @@ mod tests {
     #[test]
     fn a_silent_store_ends_the_wait_and_becomes_a_problem() {
         let start = Instant::now();
-        let mut waits = PodWaits::new(start);
+        let mut waits = RecordWaits::new(start);
 
-        // Each row has the time in seconds, whether pods arrive then, whether further pods are
+        // Each row has the time in seconds, whether records arrive then, whether further records are
         // expected, and whether the node waits and reports a problem afterwards.
         let rows = [
             (0, false, true, (true, false)),
@@ -280,12 +318,12 @@ mod tests {
             (40, true, false, (false, false)),
             (41, false, true, (true, false)),
         ];
-        for (seconds, do_pods_arrive, expects_pods, expected) in rows {
+        for (seconds, do_records_arrive, expects_records, expected) in rows {
             let now = start + Duration::from_secs(seconds);
-            if do_pods_arrive {
+            if do_records_arrive {
                 waits.note_progress(now);
             }
-            waits.update_deadline(now, expects_pods);
+            waits.update_deadline(now, expects_records);
 
             let outcome = (waits.can_wait(), waits.problem().is_some());
             assert_eq!(outcome, expected, "after {seconds} s");
@@ -296,7 +334,7 @@ mod tests {
     #[test]
     fn flows_get_a_burst_of_lookups_and_then_one_per_interval() {
         let start = Instant::now();
-        let mut records = PodWaits::new(start);
+        let mut records = RecordWaits::new(start);
         let mut lookups_at = |now| (0..100).filter(|_| records.take_flow_lookup(now)).count();
 
         assert_eq!(lookups_at(start), 20);
