@@ -394,7 +394,7 @@ fn apply_event(
         FeedEvent::Synced { .. } => drop(unsynced_prefixes.remove(prefix)),
         FeedEvent::Progress { .. }
         | FeedEvent::Relisting
-        | FeedEvent::Selected(_)
+        | FeedEvent::Selected { .. }
         | FeedEvent::Interrupted { .. }
         | FeedEvent::TooManyKeys { .. } => {}
     }

@@ -487,7 +487,9 @@ impl Reconciler {
                 self.progress.advance(feed, *revision, now);
             }
             FeedEvent::Relisting => self.progress.relisting(feed),
-            FeedEvent::Selected(selection) => self.note_loaded_records(Arc::clone(selection)),
+            FeedEvent::Selected { selection, .. } => {
+                self.note_loaded_records(Arc::clone(selection));
+            }
             &FeedEvent::Synced { revision } => {
                 self.is_dirty = true;
                 // Pod IPs arrive on the same watch as the epoch.

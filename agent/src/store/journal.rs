@@ -129,7 +129,7 @@ fn save(
     for event in events {
         if let Some(change) = event.change() {
             file.append(change.key, change.value)?;
-        } else if let StoreEvent::Feed(_, FeedEvent::Selected(selection)) = event {
+        } else if let StoreEvent::Feed(_, FeedEvent::Selected { selection, .. }) = event {
             file.append(RECORD_SELECTION_KEY, Some(&selection.encode()))?;
         }
     }
@@ -195,7 +195,10 @@ mod tests {
     async fn the_record_selection_belongs_to_the_records_that_are_saved() {
         let folder = tempfile::tempdir().unwrap();
         let journal = Journal::new(folder.path(), "a/a1");
-        let selected = FeedEvent::Selected(RecordSelection::default().into());
+        let selected = FeedEvent::Selected {
+            selection: RecordSelection::default().into(),
+            is_applied: true,
+        };
 
         let mut first_agent = Pipeline::start(&journal);
         first_agent.pass(StoreEvent::Feed(0, selected)).await;

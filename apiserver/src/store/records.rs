@@ -130,7 +130,7 @@ impl<K: Ord + Clone, T: Clone> DecodedRecords<K, T> {
             FeedEvent::Synced { .. } => self.is_complete = true,
             FeedEvent::Progress { .. }
             | FeedEvent::Relisting
-            | FeedEvent::Selected(_)
+            | FeedEvent::Selected { .. }
             | FeedEvent::TooManyKeys { .. } => return,
             FeedEvent::Interrupted { error } => {
                 warn!(

@@ -81,7 +81,11 @@ pub enum FeedEvent {
     ///
     /// Only [`KvClient::feed_with_selection`] sends this event: before each [`FeedEvent::Synced`],
     /// and after a change of the selection.
-    Selected(Arc<RecordSelection>),
+    Selected {
+        selection: Arc<RecordSelection>,
+        /// Whether the store supports selections. Otherwise the feed delivers all records.
+        is_applied: bool,
+    },
     /// All changes up to `revision` were delivered.
     ///
     /// An idle watch sends this event about every 15 seconds, or at the interval passed to

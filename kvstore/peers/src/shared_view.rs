@@ -224,7 +224,7 @@ impl<'a> Reader<'a> {
             }
             FeedEvent::TooManyKeys { .. } => return Some(self.end(RELIST_INTERVAL)),
             FeedEvent::Progress { .. }
-            | FeedEvent::Selected(_)
+            | FeedEvent::Selected { .. }
             | FeedEvent::Relisting
             | FeedEvent::Interrupted { .. } => {}
         }

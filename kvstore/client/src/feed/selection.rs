@@ -8,6 +8,8 @@ use std::sync::Arc;
 
 use landbridge_kvstore_schema::{OptionalRecord, RecordSelection, Topic};
 
+use super::FeedEvent;
+
 /// How many pods a feed keeps following after their labels have taken them out of the selection.
 const MAX_RELABELLED: usize = 256;
 
@@ -82,8 +84,8 @@ impl Selections {
     }
 
     /// Makes the wanted selection current, after the receiver got exactly its records. Returns the
-    /// selection to announce, unless the feed has no selection.
-    pub(super) fn replace(&mut self) -> Option<Arc<RecordSelection>> {
+    /// event that announces it, unless the feed has no selection.
+    pub(super) fn replace(&mut self) -> Option<FeedEvent> {
         self.current = match self.target() {
             Some(target) => Arc::clone(target),
             None => Arc::new(RecordSelection::everything()),
@@ -92,12 +94,19 @@ impl Selections {
         self.relabelled_count = 0;
 
         self.announced.clone_from(&self.wanted);
-        self.announced.clone()
+        self.announcement()
     }
 
-    /// Returns the wanted selection if it is new, and needs no listing because the feed delivers
+    fn announcement(&self) -> Option<FeedEvent> {
+        Some(FeedEvent::Selected {
+            selection: self.announced.clone()?,
+            is_applied: self.is_supported,
+        })
+    }
+
+    /// Announces the wanted selection if it is new, and needs no listing because the feed delivers
     /// everything anyway.
-    pub(super) fn announce_without_listing(&mut self) -> Option<Arc<RecordSelection>> {
+    pub(super) fn announce_without_listing(&mut self) -> Option<FeedEvent> {
         if self.is_supported {
             return None;
         }
@@ -106,11 +115,11 @@ impl Selections {
         let announced = self.announced.replace(Arc::clone(wanted));
 
         let is_new = announced.is_none_or(|announced| !Arc::ptr_eq(&announced, wanted));
-        is_new.then(|| Arc::clone(wanted))
+        is_new.then(|| self.announcement())?
     }
 
     /// Like [`Selections::replace`], if the receiver has kept all its records.
-    pub(super) fn extend(&mut self) -> Option<Arc<RecordSelection>> {
+    pub(super) fn extend(&mut self) -> Option<FeedEvent> {
         let relabelled = self.watched.without(&self.current);
         let relabelled_count = self.relabelled_count;
         let announced = self.replace();

@@ -259,8 +259,7 @@ impl FeedState {
         if self.interrupted {
             return Vec::new();
         }
-        let announced = self.selections.announce_without_listing();
-        announced.map(FeedEvent::Selected).into_iter().collect()
+        Vec::from_iter(self.selections.announce_without_listing())
     }
 
     /// Returns the number of consecutive failures, which determines the backoff.
@@ -403,10 +402,10 @@ impl FeedState {
         self.is_catching_up = true;
         self.interrupted = false;
         if self.selections.is_shrinking() {
-            events.extend(self.selections.replace().map(FeedEvent::Selected));
+            events.extend(self.selections.replace());
             events.extend(self.delete_unselected_records());
         } else {
-            events.extend(self.selections.extend().map(FeedEvent::Selected));
+            events.extend(self.selections.extend());
         }
         events
     }
@@ -441,7 +440,7 @@ impl FeedState {
     /// Completes a key listing and switches to watching. Appends a deletion to `events` for every
     /// delivered key that the listing did not contain, followed by [`FeedEvent::Synced`].
     fn finish_listing(&mut self, revision: i64, events: &mut Vec<FeedEvent>) {
-        events.extend(self.selections.replace().map(FeedEvent::Selected));
+        events.extend(self.selections.replace());
 
         let deleted_keys: Vec<_> = self
             .delivered

@@ -209,7 +209,7 @@ impl World {
                     );
                 }
                 FeedEvent::Relisting => self.is_relisting = true,
-                FeedEvent::Selected(_) => unreachable!("the feed has no selection"),
+                FeedEvent::Selected { .. } => unreachable!("the feed has no selection"),
                 FeedEvent::Synced { revision } => {
                     let was_announced = std::mem::take(&mut self.is_relisting);
                     assert!(was_announced || self.lists == 0, "a relist is announced");

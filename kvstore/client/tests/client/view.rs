@@ -55,7 +55,7 @@ impl View {
                     self.deletes.push(key);
                 }
                 FeedEvent::Relisting => {}
-                FeedEvent::Selected(selection) => self.selected = Some(selection),
+                FeedEvent::Selected { selection, .. } => self.selected = Some(selection),
                 FeedEvent::Synced { .. } => self.synced += 1,
                 FeedEvent::Progress { revision } => self.progress = revision,
                 FeedEvent::Interrupted { .. } => self.interrupted += 1,

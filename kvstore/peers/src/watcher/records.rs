@@ -150,7 +150,7 @@ impl PeerRecords {
             FeedEvent::Progress { revision } => (Vec::new(), revision),
             // The peer has too many records. The caller, `apply_available`, reports that as an
             // error.
-            FeedEvent::Selected(_) | FeedEvent::TooManyKeys { .. } => return,
+            FeedEvent::Selected { .. } | FeedEvent::TooManyKeys { .. } => return,
             FeedEvent::Interrupted { error } => {
                 self.interruption = Some(chain(&error));
                 if self.list == ListState::Complete {
