@@ -205,6 +205,8 @@ pub(crate) struct PolicyContext<'a> {
     pub(crate) topology: &'a Topology,
     /// The backend addresses of each service that a policy rule [refers to](Policies::refer_to).
     pub(crate) backends: BTreeMap<&'a NamespacedName, BTreeSet<IpAddr>>,
+    /// The global services among these, each with a cluster whose backends the node has not read.
+    pub(crate) unread_backends: Vec<(NamespacedName, ClusterName)>,
     /// Whether pods of this node have IPv4 and IPv6 addresses.
     pub(crate) pod_families: IpFamilies,
     pub(crate) limits: MapLimits,

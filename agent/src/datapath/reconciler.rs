@@ -1068,6 +1068,7 @@ impl Reconciler {
         }
         problems.extend_from_slice(&self.gateway_problems);
         problems.extend(self.record_waits.problem());
+        problems.extend(self.missing_records_problem());
 
         if problems.is_empty() {
             return Arc::clone(&self.reported);

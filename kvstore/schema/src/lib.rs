@@ -87,8 +87,8 @@ pub use name::{InvalidName, NamespacedName, ObjectName};
 pub use prefix::{Family, InvalidPrefix, IpOrPrefix, IpPrefix, Ipv4Prefix, Ipv6Prefix, Prefix};
 pub use rejection::{RecordError, Rejection};
 pub use selection::{
-    ANY_CLUSTER, InvalidSelection, Need, OptionalRecord, RecordSelection, RecordTraits,
-    SelectedKeys, Topic, Topics,
+    ANY_CLUSTER, InvalidSelection, Need, OptionalRecord, PartialCopy, RecordSelection,
+    RecordTraits, SelectedKeys, Topic, Topics,
 };
 pub use translation::{
     Alias, InvalidAlias, Translation, has_tunnel_addresses, is_tunnel_address, tunnel_address,

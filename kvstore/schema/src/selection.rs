@@ -10,6 +10,7 @@
 
 mod need;
 mod optional_record;
+mod partial_copy;
 mod topic;
 
 use std::collections::BTreeMap;
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::need::Need;
 pub use self::optional_record::{OptionalRecord, RecordTraits};
+pub use self::partial_copy::PartialCopy;
 pub use self::topic::{Topic, Topics};
 use crate::{Kind, Layout};
 

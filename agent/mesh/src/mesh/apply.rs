@@ -6,8 +6,8 @@ use std::sync::Arc;
 use landbridge_kvstore_schema::{
     Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, Epoch, GatewayLease,
     IpOrPrefix, KeyError, Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod,
-    NamespacedName, NumericIdentity, ObjectName, RecordName, RetiredKeys, RoutingKey, ServiceCidrs,
-    TrustBundle, cluster_of_config_key, cluster_of_lost_cache_key,
+    NamespacedName, NumericIdentity, ObjectName, PartialCopy, RecordName, RetiredKeys, RoutingKey,
+    ServiceCidrs, TrustBundle, cluster_of_config_key, cluster_of_lost_cache_key,
 };
 
 use super::hosts::KUBERNETES_API;
@@ -153,6 +153,9 @@ impl Mesh {
         if let Some(peer) = cluster_of_lost_cache_key(key) {
             self.set_cache_lost(peer, value.is_some());
             return Ok(());
+        }
+        if let Some(peer) = PartialCopy::peer_of(key) {
+            return self.apply_partial_copy(cluster_in_key(key, peer)?, key, value);
         }
 
         // Extract the cluster name from the key `cilium/cache/<kind>/v1/<cluster>/…`.
@@ -309,7 +312,7 @@ impl Mesh {
                     .apply_confirmations(cluster_in_key(key, peer)?, key, value)
             }
             ["stale-peers", peer] => {
-                self.set_stale(cluster_in_key(key, peer)?, value.is_some());
+                self.set_stale(&cluster_in_key(key, peer)?, value.is_some());
                 Ok(())
             }
             ["peer-drains", peer] => self.apply_drains(&cluster_in_key(key, peer)?, key, value),
@@ -391,13 +394,14 @@ impl Mesh {
         Ok(applied?)
     }
 
-    fn set_stale(&mut self, peer: ClusterName, is_stale: bool) {
+    fn set_stale(&mut self, peer: &ClusterName, is_stale: bool) {
         self.note_cluster_health(&BTreeSet::from([peer.clone()]));
         if is_stale {
-            self.records.stale_peers.insert(peer);
+            self.records.stale_peers.insert(peer.clone());
         } else {
-            self.records.stale_peers.remove(&peer);
+            self.records.stale_peers.remove(peer);
         }
+        self.note_staleness(peer);
     }
 
     fn apply_shared(&mut self, key: &str, value: Option<&[u8]>) -> Result<(), ApplyError> {

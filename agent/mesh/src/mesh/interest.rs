@@ -16,19 +16,20 @@
 
 mod held_changes;
 mod lookups;
+mod partial_copies;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
-    ANY_CLUSTER, ClusterName, NamespacedName, NumericIdentity, RecordSelection, Topic,
+    ANY_CLUSTER, ClusterName, NamespacedName, NumericIdentity, PartialCopy, RecordSelection, Topic,
 };
 
 use self::held_changes::HeldChanges;
 use super::{Mesh, PodRecords};
 use crate::BalancedServices;
-use crate::policy::{NeededRecords, RecordsByScope};
+use crate::policy::{NeededRecords, Policies, RecordsByScope};
 
 /// Above this number of nodes in other clusters, [`PodRecords::Auto`] reads only the needed records.
 const LARGE_MESH_NODES: usize = 1000;
@@ -46,6 +47,8 @@ pub(super) struct RecordInterest {
     /// The peers whose cached records the store has lost and not copied again, each with whether
     /// the node had read all its records before. The node keeps the records that it had.
     lost_caches: BTreeMap<String, bool>,
+    /// The peers of which the store has only some pods and services.
+    partial_copies: BTreeMap<ClusterName, PartialCopy>,
 
     needed_records: NeededRecords,
     /// What the compiled policies, the held changes and the global services need. The BPF maps are
@@ -95,6 +98,7 @@ impl Default for RecordInterest {
             requested: Arc::clone(&everything),
             loaded: everything,
             lost_caches: BTreeMap::new(),
+            partial_copies: BTreeMap::new(),
             needed_records: NeededRecords::default(),
             required: RecordSelection::default(),
             by_scope: RecordsByScope::new(),
@@ -136,7 +140,13 @@ impl RecordInterest {
             }
             None => true,
         };
-        is_intact && self.loaded.has(cluster.as_str(), topic)
+        is_intact && self.has_loaded(cluster, topic)
+    }
+
+    /// Whether the store has both copied and delivered the records of `topic` in `cluster`.
+    fn has_loaded(&self, cluster: &ClusterName, topic: &Topic<'_>) -> bool {
+        let copy = self.partial_copies.get(cluster);
+        copy.is_none_or(|copy| copy.has(topic)) && self.loaded.has(cluster.as_str(), topic)
     }
 }
 
@@ -173,10 +183,17 @@ impl Mesh {
     }
 
     /// Records that all records in `selection` have been [applied](Mesh::apply), and applies the
-    /// policies and labels that have waited for them.
-    pub fn set_loaded_records(&mut self, selection: Arc<RecordSelection>) {
+    /// policies and labels that have waited for them. Returns whether policies or services need any
+    /// of the added records.
+    pub fn set_loaded_records(&mut self, selection: Arc<RecordSelection>) -> bool {
+        let missing = self.interest.required.without(&self.interest.loaded);
+        let is_needed = missing
+            .iter()
+            .any(|(cluster, topic)| selection.has(cluster, topic));
+
         self.change_read_records(|interest| interest.loaded = selection);
         self.release_ready_changes();
+        is_needed
     }
 
     /// Whether the policies or services of this node need records that have not arrived yet.
@@ -184,9 +201,16 @@ impl Mesh {
         self.interest.is_awaiting || !self.interest.held.is_empty()
     }
 
-    /// Whether all records in `selection` have arrived.
+    /// Whether all records in `selection` have arrived, apart from those that cannot be fetched.
     pub fn has_records(&self, selection: &RecordSelection) -> bool {
-        self.interest.loaded.covers(selection)
+        // Nothing waits for a stale peer, because a large mesh nearly always has one.
+        let is_stale = |peer| self.records.stale_peers.contains(peer);
+        self.interest.loaded.covers(selection) && self.peers_lacking(selection).all(is_stale)
+    }
+
+    /// Whether all records in `selection` have arrived, from all peers.
+    pub fn has_looked_up(&self, selection: &RecordSelection) -> bool {
+        self.interest.loaded.covers(selection) && self.peers_lacking(selection).next().is_none()
     }
 
     /// Updates the selection after a [pass](Mesh::pass). `balanced` is what the proxy balances.
@@ -217,6 +241,28 @@ impl Mesh {
         peers
             .filter(|cluster| !self.interest.has_read(cluster, &Topic::All))
             .collect()
+    }
+
+    /// Returns the global services that `policies` name, each with a peer whose backends of that
+    /// service have not arrived.
+    pub(super) fn unread_backends(
+        &self,
+        policies: &Policies,
+    ) -> Vec<(NamespacedName, ClusterName)> {
+        let mut unread = Vec::new();
+        for (name, service) in &self.records.services {
+            if !service.uses_peers(name) || !policies.refer_to(name) {
+                continue;
+            }
+
+            let backends = Topic::ServicesIn(name.namespace.as_str().into());
+            for peer in self.records.peers.keys() {
+                if !self.interest.has_loaded(peer, &backends) {
+                    unread.push((name.clone(), peer.clone()));
+                }
+            }
+        }
+        unread
     }
 
     /// Records whether the store has lost its copy of a peer's records.
@@ -291,16 +337,22 @@ impl Mesh {
         }
     }
 
-    /// Changes which records count as read. Deny rules depend on which clusters are read completely.
+    /// Changes which records count as read. Deny rules depend on which pods and backends are unread.
     fn change_read_records(&mut self, change: impl FnOnce(&mut RecordInterest)) {
         let before: Vec<ClusterName> = self.partly_read_peers().into_iter().cloned().collect();
+        let unread_backends = self.unread_backends(&self.policies);
         change(&mut self.interest);
 
-        if !self.partly_read_peers().into_iter().eq(&before) {
+        let has_other_peers = !self.partly_read_peers().into_iter().eq(&before);
+        if has_other_peers || self.unread_backends(&self.policies) != unread_backends {
             self.policies.clear_resolved_rules();
             self.note_policies();
         }
+        self.update_awaiting();
+    }
 
+    /// Finds out whether required records are still on their way, after some may have arrived.
+    fn update_awaiting(&mut self) {
         // The identities that have arrived tell which pods the policies of each scope need.
         self.interest.is_required_outdated |= self.interest.is_awaiting;
         self.interest.is_awaiting = !self.has_records(&self.interest.required);

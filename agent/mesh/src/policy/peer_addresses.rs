@@ -107,6 +107,17 @@ pub(super) fn with_addresses(
                 }
             }
 
+            if rule.deny {
+                let clusters = context.clusters_with_unread_backends(rule);
+                budget.spend(clusters.len())?;
+                kept_peers.extend(
+                    clusters
+                        .into_iter()
+                        .map(Selector::of_cluster)
+                        .map(PolicyPeer::Pods),
+                );
+            }
+
             budget.spend(addresses.len())?;
             kept_peers.extend(addresses.into_iter().map(peer_at));
             Some(kept_peers)
@@ -238,6 +249,15 @@ impl PolicyContext<'_> {
             .collect()
     }
 
+    /// Returns the clusters in which any pod may be a backend of the services that a rule names.
+    fn clusters_with_unread_backends(&self, rule: &PolicyRule) -> BTreeSet<&ClusterName> {
+        self.unread_backends
+            .iter()
+            .filter(|(service, _)| rule.services.iter().any(|name| is_named(service, name)))
+            .map(|(_, cluster)| cluster)
+            .collect()
+    }
+
     /// Resolves a selector to pod addresses in every remote cluster. If that fails in several
     /// clusters, only the first failure is reported. Returns `None` if the budget is exhausted.
     fn select_in_remote_clusters(
@@ -285,8 +305,12 @@ impl PolicyContext<'_> {
         let labels_by_identity: BTreeMap<_, _> = cluster_identities
             .filter_map(|identity| records.identities().get_key_value(identity))
             .collect();
+        let is_partly_read = self.partly_read.contains(cluster);
         if labels_by_identity.is_empty() {
-            return RemotePods::default();
+            return RemotePods {
+                is_uncertain: is_partly_read && selector.selector.may_select_in(cluster),
+                ..RemotePods::default()
+            };
         }
 
         let mut addresses = Vec::new();
@@ -314,7 +338,6 @@ impl PolicyContext<'_> {
             }
         }
 
-        let is_partly_read = self.partly_read.contains(cluster);
         let policy = policy.clone();
         let cluster = cluster.clone();
         let problem = if addresses.len() > MAX_ADDRESSES {

@@ -8,8 +8,8 @@ use landbridge_bpf_maps::{IpcacheEntry, ServiceKey};
 use landbridge_kvstore_schema::{
     ANY_CLUSTER, AuthenticationRule, AuthenticationRules, CLUSTER_LABEL, IpIdentityPair,
     LabelExpression, LabelOperator, LandbridgeRecord as _, LocalService, NAMESPACE_LABEL,
-    NamedPort, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Protocol, RecordSelection,
-    Selector, Topic, lost_cache_key,
+    NamedPort, PartialCopy, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Protocol,
+    RecordSelection, Selector, ServiceName, StalePeer, Topic, lost_cache_key,
 };
 use proptest::collection::vec;
 use proptest::option;
@@ -99,6 +99,10 @@ struct Node {
     store: BTreeMap<String, Vec<u8>>,
     /// The selection that the store applies.
     delivered: Arc<RecordSelection>,
+    /// The pods and services that the store has copied from the peers. `store` has all that they publish.
+    copied: RecordSelection,
+    /// Whether the store copies only what this node selects.
+    has_partial_copies: bool,
 }
 
 impl Node {
@@ -123,6 +127,8 @@ impl Node {
             balanced: BalancedServices::default(),
             store: BTreeMap::new(),
             delivered: Arc::new(RecordSelection::everything()),
+            copied: RecordSelection::everything(),
+            has_partial_copies: false,
         };
 
         for record in identities {
@@ -143,8 +149,7 @@ impl Node {
     }
 
     fn put(&mut self, (key, value): Record) {
-        let is_selected = self.delivered.delivers(key.as_bytes(), &value);
-        let seen_value = is_selected.then_some(&value[..]);
+        let seen_value = self.is_visible(&key, &value).then_some(&value[..]);
         self.mesh.apply(&key, seen_value).unwrap();
         self.store.insert(key, value);
     }
@@ -162,24 +167,74 @@ impl Node {
         self.mesh.update_interest(Some(&self.balanced));
     }
 
-    /// Makes the store apply the requested selection, with events in the order of a feed.
-    fn deliver(&mut self) {
-        let new = Arc::clone(self.mesh.record_selection());
-        let old = std::mem::replace(&mut self.delivered, Arc::clone(&new));
-        let only_in = |one: &RecordSelection, other: &RecordSelection| {
-            let records = self.store.iter().filter(|(key, value)| {
-                one.delivers(key.as_bytes(), value) && !other.delivers(key.as_bytes(), value)
-            });
-            records.collect::<Vec<_>>()
-        };
+    /// Whether the store has copied a record and delivers it to the node.
+    fn is_visible(&self, key: &str, value: &[u8]) -> bool {
+        let is_copied = key.contains("/identities/") || self.copied.delivers(key.as_bytes(), value);
+        is_copied && self.delivered.delivers(key.as_bytes(), value)
+    }
 
-        for (key, value) in only_in(&new, &old) {
+    /// Changes which records are visible, with events in the order of a feed: the added records,
+    /// what `announce` tells the node, and the deletions.
+    fn change_view(&mut self, change: impl FnOnce(&mut Self), announce: impl FnOnce(&mut Self)) {
+        let visible = |node: &Self| -> BTreeMap<String, Vec<u8>> {
+            let mut records = node.store.clone();
+            records.retain(|key, value| node.is_visible(key, value));
+            records
+        };
+        let old = visible(self);
+        change(self);
+        let new = visible(self);
+
+        for (key, value) in new.iter().filter(|(key, _)| !old.contains_key(*key)) {
             self.mesh.apply(key, Some(value)).unwrap();
         }
-        self.mesh.set_loaded_records(Arc::clone(&new));
-        for (key, _) in only_in(&old, &new) {
+        announce(self);
+        for key in old.keys().filter(|key| !new.contains_key(*key)) {
             self.mesh.apply(key, None).unwrap();
         }
+    }
+
+    /// Makes the store apply the requested selection.
+    fn deliver(&mut self) {
+        self.change_view(
+            |node| node.delivered = Arc::clone(node.mesh.record_selection()),
+            |node| {
+                node.mesh.set_loaded_records(Arc::clone(&node.delivered));
+            },
+        );
+    }
+
+    /// Makes the store copy exactly what it takes to serve the delivered selection.
+    fn copy_from_peers(&mut self) {
+        let mut wanted = RecordSelection::default();
+        for (cluster, topic) in self.delivered.iter() {
+            if let Some(topic) = topic.to_copy() {
+                wanted.insert(cluster, topic);
+            }
+        }
+        for (cluster, index) in self.known_identities() {
+            let pods = Topic::PodsWith(identity(cluster, index));
+            if self.delivered.has(cluster, &pods) {
+                wanted.insert(cluster, Topic::Namespace(namespace_of(index).into()));
+            }
+        }
+
+        let announce = |node: &mut Self| {
+            for peer in ["b", "c"].map(cluster) {
+                let copy = PartialCopy::for_selection(&node.copied, &peer);
+                let value = copy.map(|copy| copy.encode());
+                let key = PartialCopy::key(&peer);
+                node.mesh.apply(&key, value.as_deref()).unwrap();
+            }
+        };
+        self.change_view(|node| node.copied = wanted, announce);
+    }
+
+    /// Makes the store copy only what this node selects.
+    fn with_partial_copies(mut self) -> Self {
+        self.has_partial_copies = true;
+        self.settle();
+        self
     }
 
     /// Delivers the identities that were requested, and then the pods that turn out to have them.
@@ -211,6 +266,9 @@ impl Node {
     fn settle(&mut self) {
         for _ in 0..6 {
             self.deliver();
+            if self.has_partial_copies {
+                self.copy_from_peers();
+            }
             self.pass();
             let is_delivered = self.delivered == *self.mesh.record_selection();
             if is_delivered && !self.mesh.awaits_records() && !self.mesh.needs_policies() {
@@ -416,8 +474,14 @@ fn apply(node: &mut Node, change: &Change) {
 
 proptest! {
     #[test]
-    fn verdicts_and_routes_are_the_same_as_with_all_records(changes in vec(any_change(), 1..12)) {
+    fn verdicts_and_routes_are_the_same_as_with_all_records(
+        changes in vec(any_change(), 1..12),
+        has_partial_copies: bool,
+    ) {
         let mut selective = selective_node();
+        if has_partial_copies {
+            selective = selective.with_partial_copies();
+        }
         let mut complete = Node::new(PodRecords::All);
         for record in selective.store.clone() {
             complete.put(record);
@@ -426,6 +490,10 @@ proptest! {
         for change in &changes {
             apply(&mut selective, change);
             let mut impatient = selective.clone();
+            if has_partial_copies {
+                // The store answers at once, but has not heard from the peers yet.
+                impatient.deliver_identities_and_pods();
+            }
             impatient.mesh.release_held_changes();
             impatient.pass();
             selective.settle();
@@ -1005,6 +1073,7 @@ fn the_proxy_knows_its_backends_until_they_are_deleted() {
 
     let mut node = selective_node();
     node.put(local_service("shop/web", &service));
+    node.settle();
     node.put(service_record(
         "b",
         "shop/web",
@@ -1040,7 +1109,6 @@ fn a_connection_limit_knows_the_pods_of_its_backends() {
 
     let mut node = selective_node();
     node.put(local_service("shop/web", &service));
-    node.settle();
     node.put(service_record(
         "b",
         "shop/web",
@@ -1090,4 +1158,134 @@ fn only_pods_of_other_clusters_are_looked_up() {
     let addresses: [IpAddr; 4] = others.map(ip);
 
     assert_eq!(node.mesh.pods_at(addresses), RecordSelection::default());
+}
+
+#[test]
+fn a_new_policy_waits_until_the_store_has_copied_its_pods() {
+    let [cart, web, ..] = REMOTE_PODS;
+    let in_shop = rule_for(&[("app", "web"), (NAMESPACE_LABEL, "shop")]);
+    let in_any_namespace = rule_for(&[("app", "web")]);
+
+    for rule in [in_shop, in_any_namespace] {
+        let mut node = selective_node().with_partial_copies();
+        node.put(policy("shop/rules", &egress(rule)));
+        node.deliver_identities_and_pods();
+        node.pass();
+        assert!(node.mesh.awaits_records() && !node.may_start_pod());
+        assert!(node.may_call(web) && node.may_call(cart));
+
+        node.settle();
+        assert!(node.may_start_pod());
+        assert!(node.may_call(web) && !node.may_call(cart));
+    }
+}
+
+#[test]
+fn each_kind_of_deny_rule_fails_closed_until_its_records_arrive() {
+    let [denied, other, ..] = REMOTE_PODS;
+    let by_service = PolicyRule {
+        services: vec![ServiceName {
+            namespace: Some(object("shop")),
+            name: object("web"),
+        }],
+        ..PolicyRule::default()
+    };
+    let cases = [
+        ("identity", rule_for(&[("app", "cart")])),
+        (
+            "pod label",
+            rule_for(&[("app", "cart"), (INDEX_LABEL, "0")]),
+        ),
+        ("service", by_service),
+    ];
+
+    for (case, rule) in cases {
+        let mut node = selective_node();
+        node.put(service_record(
+            "b",
+            "shop/web",
+            &[(denied.address, vec![HTTP])],
+        ));
+        node.put(local_service("shop/web", &global_service()));
+
+        let rules = Policy {
+            egress_default_allow: true,
+            pod_labels: [INDEX_LABEL.to_owned()].into(),
+            ..egress(PolicyRule { deny: true, ..rule })
+        };
+        node.put(policy("shop/rules", &rules));
+        node.mesh.release_held_changes();
+        node.pass();
+        assert!(!node.may_call(denied), "{case}");
+
+        node.settle();
+        assert!(!node.may_call(denied) && node.may_call(other), "{case}");
+    }
+}
+
+#[test]
+fn only_records_that_policies_or_services_need_count_as_progress() {
+    let mut node = selective_node();
+    let load = |node: &mut Node| {
+        let selection = Arc::clone(node.mesh.record_selection());
+        node.mesh.set_loaded_records(selection)
+    };
+
+    node.put(policy("shop/rules", &egress(rule_for(&[("app", "web")]))));
+    assert!(load(&mut node));
+
+    node.mesh
+        .look_up(&node.mesh.pods_at([ip(REMOTE_PODS[0].address)]));
+    assert!(!load(&mut node));
+}
+
+#[test]
+fn nothing_waits_for_a_stale_peer_and_its_missing_records_only_deny() {
+    let [cart, web, ..] = REMOTE_PODS;
+    let in_b = |app| rule_for(&[("app", app), (CLUSTER_LABEL, "b")]);
+    let deny = Policy {
+        egress_default_allow: true,
+        ..egress(PolicyRule {
+            deny: true,
+            ..in_b("cart")
+        })
+    };
+
+    for rules in [egress(in_b("web")), deny] {
+        let mut node = selective_node().with_partial_copies();
+        let stale = (StalePeer::key(&cluster("b")).to_string(), Vec::new());
+        node.put(policy("shop/rules", &rules));
+        node.put(stale.clone());
+
+        node.deliver_identities_and_pods();
+        node.pass();
+        assert!(!node.mesh.awaits_records() && node.may_start_pod());
+        assert!(!node.may_call(web) && !node.may_call(cart));
+        assert_eq!(node.mesh.peers_with_missing_records(), [&cluster("b")]);
+
+        node.delete(stale);
+        node.settle();
+        assert!(node.may_call(web) && !node.may_call(cart));
+        assert!(node.mesh.peers_with_missing_records().is_empty());
+    }
+}
+
+#[test]
+fn a_pod_that_the_store_has_not_copied_does_not_count_as_deleted() {
+    let pod = REMOTE_PODS[0];
+    let is_deleted = |node: &Node| !node.knows(pod) && node.mesh.is_tracked()(ip(pod.address));
+
+    let mut node = selective_node().with_partial_copies();
+    let lookup = node.mesh.pods_at([ip(pod.address)]);
+    node.mesh.look_up(&lookup);
+    node.deliver();
+    node.pass();
+    assert!(!node.mesh.has_looked_up(&lookup) && !is_deleted(&node));
+
+    node.settle();
+    assert!(node.mesh.has_looked_up(&lookup) && node.knows(pod));
+
+    node.delete(pod.record(0, 0));
+    node.settle();
+    assert!(is_deleted(&node));
 }

@@ -96,7 +96,7 @@ impl RecordWaits {
 
         let text = format!(
             "the store has not sent the records of other clusters that the node's policies and services need within \
-             {} s, so some connections to these clusters fail: check the load of the apiservers",
+             {} s, so some connections to these clusters fail: check the load of the apiservers, and `clusterctl peers`",
             POLICY_TIMEOUT.as_secs()
         );
         Some(Problem::new(&checks::NODE_OBJECTS, text))
@@ -141,7 +141,7 @@ impl Reconciler {
 
         let now = Instant::now();
         let records = query.records(self.state());
-        let is_missing = !self.mesh.has_records(&records);
+        let is_missing = !self.mesh.has_looked_up(&records);
         let timeout = match &query {
             Query::Names { .. } => self.look_up_flows(&records, now).then_some(FLOW_TIMEOUT),
             // Connections to lost nodes have to be closed without delay.
@@ -170,6 +170,22 @@ impl Reconciler {
         }
     }
 
+    /// Reports that policies or services need records of peers whose stores are unreachable.
+    pub(super) fn missing_records_problem(&self) -> Option<Problem> {
+        let peers = self.mesh.peers_with_missing_records();
+        let (first, others) = peers.split_first()?;
+
+        let clusters = match others.len() {
+            0 => format!("cluster {first}"),
+            count => format!("cluster {first} and {count} more"),
+        };
+        let text = format!(
+            "new policies or services need records of {clusters} that cannot be fetched, so they allow no connections \
+             with its pods yet: see `clusterctl peers` for why its store is unreachable"
+        );
+        Some(Problem::new(&checks::NODE_OBJECTS, text))
+    }
+
     /// Looks up the records for flows, within the limits. Returns whether that takes a new request.
     fn look_up_flows(&mut self, records: &RecordSelection, now: Instant) -> bool {
         let new_records = records.without(self.mesh.record_selection());
@@ -186,9 +202,10 @@ impl Reconciler {
 
     /// Handles the store's confirmation that it has delivered the records in `selection`.
     pub(super) fn note_loaded_records(&mut self, selection: Arc<RecordSelection>) {
-        self.mesh.set_loaded_records(selection);
-
-        self.record_waits.note_progress(Instant::now());
+        // The answers to look-ups must not prolong a wait for other records.
+        if self.mesh.set_loaded_records(selection) {
+            self.record_waits.note_progress(Instant::now());
+        }
         self.is_dirty = true;
     }
 
@@ -229,7 +246,7 @@ impl Reconciler {
             self.is_dirty = true;
         }
 
-        let has_arrived = |records: &mut RecordSelection| self.mesh.has_records(records);
+        let has_arrived = |records: &mut RecordSelection| self.mesh.has_looked_up(records);
         if self
             .record_waits
             .socket_check
@@ -289,13 +306,13 @@ impl Reconciler {
     /// Whether a query can be answered. If the pods that it has waited for have identities that the
     /// node does not know, it goes on to wait for these.
     fn has_all_records(&mut self, waiting: &mut WaitingQuery) -> bool {
-        if self.is_dirty || !self.mesh.has_records(&waiting.records) {
+        if self.is_dirty || !self.mesh.has_looked_up(&waiting.records) {
             return false;
         }
 
         waiting.records = waiting.query.records(self.state());
         self.mesh.look_up(&waiting.records);
-        self.mesh.has_records(&waiting.records)
+        self.mesh.has_looked_up(&waiting.records)
     }
 }
 

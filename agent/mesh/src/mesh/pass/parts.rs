@@ -467,6 +467,7 @@ impl Mesh {
             partly_read: self.partly_read_peers(),
             topology,
             backends,
+            unread_backends: self.unread_backends(policies),
             pod_families: IpFamilies {
                 ipv4: self.observed.endpoints.keys().any(IpAddr::is_ipv4),
                 ipv6: self.observed.endpoints.keys().any(IpAddr::is_ipv6),
