@@ -35,6 +35,7 @@ mod tls;
 mod tls_settings;
 mod transport;
 pub mod wal;
+mod watched_selections;
 mod watching_users;
 
 pub use access::{Access, AccessRules, AuthOptions, Grant, Grants, KeyFingerprint};
@@ -55,4 +56,5 @@ pub use tls_settings::{
     TlsVersions, cipher_suites, parse_cipher_suites,
 };
 pub use transport::enable_keepalive;
+pub use watched_selections::{NewSelections, WatchedSelections};
 pub use watching_users::WatchingUsers;

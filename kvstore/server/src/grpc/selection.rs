@@ -11,6 +11,7 @@
 //! - One range request scans a bounded number of records.
 
 use std::hash::{DefaultHasher, Hash, Hasher as _};
+use std::sync::Arc;
 
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
@@ -44,7 +45,7 @@ pub(super) enum Scope {
 /// filter with one hash function rules out most events first.
 #[derive(Debug)]
 pub(super) struct WatchedRecords {
-    selection: RecordSelection,
+    selection: Arc<RecordSelection>,
     /// Has a bit set for each topic in `selection`.
     filter: [u64; FILTER_WORDS],
 }
@@ -191,7 +192,14 @@ impl WatchedRecords {
         if selection.has(ANY_CLUSTER, &Topic::All) {
             filter.fill(u64::MAX);
         }
-        Self { selection, filter }
+        Self {
+            selection: Arc::new(selection),
+            filter,
+        }
+    }
+
+    pub(super) const fn selection(&self) -> &Arc<RecordSelection> {
+        &self.selection
     }
 
     fn includes(&self, hashed: &HashedRecord<'_>) -> bool {

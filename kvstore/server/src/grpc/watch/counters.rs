@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
+use crate::watched_selections::WatchedSelections;
 use crate::watching_users::WatchingUsers;
 
 /// Watch metrics. Each counter is exact, but the counters are not read as a consistent snapshot.
@@ -15,6 +16,7 @@ pub struct WatchCounters {
     events: AtomicU64,
     wakes: AtomicU64,
     users: WatchingUsers,
+    selections: WatchedSelections,
 }
 
 /// What a gauge in [`WatchCounters`] counts: streams, watches, or watches that are catching up.
@@ -36,6 +38,11 @@ impl WatchCounters {
     /// The users that have an open watch stream.
     pub const fn users(&self) -> &WatchingUsers {
         &self.users
+    }
+
+    /// The records of other clusters that the open watches have selected.
+    pub const fn selections(&self) -> &WatchedSelections {
+        &self.selections
     }
 
     /// The number of open watch streams, exported as etcd's

@@ -29,6 +29,7 @@ use super::inbox::{Inbox, InboxContents};
 use super::watches::ReadStore;
 use crate::engine::{ChangeFeed, Engine, NextChanges};
 use crate::grpc::selection::{Transition, WatchedRecords};
+use crate::watched_selections::SelectionRegistration;
 
 /// The maximum number of revisions that are dispatched to watch streams before the affected streams
 /// are woken.
@@ -242,6 +243,11 @@ impl HubStream {
         filter: WatchFilter,
         selection: Option<Arc<WatchedRecords>>,
     ) -> Registration {
+        let selections = self.hub.counters.selections();
+        let watched = selection.as_ref();
+        let registered =
+            watched.and_then(|watched| selections.register(&range, watched.selection()));
+
         let watch = RegisteredWatch {
             inbox: Arc::clone(&self.inbox),
             id: watch_id,
@@ -253,6 +259,7 @@ impl HubStream {
             hub: Arc::clone(&self.hub),
             id,
             _counted: self.hub.counters.count(Gauge::Watcher),
+            _selection: registered,
         }
     }
 
@@ -315,6 +322,7 @@ pub(super) struct Registration {
     hub: Arc<Hub>,
     id: WatcherId,
     _counted: Counted,
+    _selection: Option<SelectionRegistration>,
 }
 
 impl Drop for Registration {
