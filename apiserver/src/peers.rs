@@ -11,11 +11,13 @@
 //! - The records of an unreachable peer stay. They are purged only after the peer's own record was deleted.
 //! - If this cluster cannot connect to a peer's store, it uses a connection that the peer opens
 //!   ([`tunnel`]).
+//! - In a very large mesh, only the needed pods and services are copied (`copy_plan`).
 //! - Only the replica that holds the publisher lock writes to the store.
 //! - Each watcher reports the node IPs of its peer. `node_owners` decides which peer owns each IP.
 
 pub mod alias_pool;
 pub mod compatibility;
+mod copy_plan;
 mod direct;
 mod endpoints;
 pub mod epochs;
@@ -46,10 +48,12 @@ use tokio::task::JoinHandle;
 use tokio::time::{MissedTickBehavior, interval_at};
 use tracing::warn;
 
+pub use self::copy_plan::{PartialCopying, PodRecords};
 pub(crate) use self::purge::{mirrored_clusters, purge};
 pub use self::startup::PeerArgs;
 pub(crate) use self::startup::{RunningPeers, start};
 
+use self::copy_plan::CopyPlanner;
 use self::direct::DirectRecords;
 use self::endpoints::EndpointUpdater;
 use self::last_response::LastResponse;
@@ -94,6 +98,8 @@ pub struct PeersContext {
     /// Whether agents get the TLS client keys for the stores of peer clusters, so that they can
     /// read those stores directly.
     pub has_direct_peers: bool,
+    /// `None` if this replica always copies all records of its peers.
+    pub partial_copying: Option<PartialCopying>,
     /// Whether this replica holds the publisher lock.
     pub is_publisher: watch::Receiver<bool>,
 }
@@ -135,7 +141,7 @@ async fn watch_peers(
         .await
         .context(NODES_NOT_WATCHED)?;
 
-    let mut watchers = PeerWatchers::new(context, states);
+    let mut watchers = PeerWatchers::open(context, states).await;
     let mut ticks = interval_at(watchers.start, CHECK_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     loop {
@@ -182,6 +188,7 @@ struct PeerWatchers {
     states: watch::Sender<BTreeMap<ClusterName, watch::Receiver<PeerState>>>,
     is_purge_due: bool,
     direct: DirectRecords,
+    planner: CopyPlanner,
     clusters: Arc<AddressesByCluster>,
     node_owners: Arc<NodeOwners>,
     /// The list of peers that the last reconciliation saw, kept to detect changes. `None` forces
@@ -212,12 +219,20 @@ impl Drop for RunningWatcher {
 }
 
 impl PeerWatchers {
-    fn new(
+    async fn open(
         context: PeersContext,
         states: watch::Sender<BTreeMap<ClusterName, watch::Receiver<PeerState>>>,
     ) -> Self {
+        let planner = CopyPlanner::open(
+            context.partial_copying.clone(),
+            context.origin.keyspace.cluster.clone(),
+            context.records.peers.clone(),
+        )
+        .await;
+
         Self {
             context,
+            planner,
             running: BTreeMap::new(),
             states,
             is_purge_due: true,
@@ -260,6 +275,9 @@ impl PeerWatchers {
         // Each watcher validates its peer's records against the addresses of all clusters, so
         // update the watchers when any of these addresses change.
         let has_new_owners = self.update_node_owners(&peers.records, has_new_peers);
+        let node_count = self.node_owners.address_count();
+        self.planner.set_node_count(node_count).await?;
+
         let objects = self.context.objects.borrow().clone();
         let current_addresses = local_addresses(
             &self.context.cidrs,
@@ -504,6 +522,7 @@ impl PeerWatchers {
                     peer_store: client.clone(),
                     destination: self.context.local_store.clone(),
                     rules: rules_receiver,
+                    plan: self.planner.subscribe(),
                     may_write: self.may_write.subscribe(),
                     state: state_sender,
                     claimed_nodes: claimed_sender,

@@ -44,7 +44,7 @@ use landbridge_kvstore_schema::{
 use landbridge_kvstore_server::engine::{ClusterState, Engine, EngineOptions, has_running_cluster};
 use landbridge_kvstore_server::{
     Access, AccessRules, EtcdOptions, Handover, ListenUrl, Proxy, ProxyOptions, Server,
-    ServerOptions, ServiceSettings, TlsFiles, WatchingUsers,
+    ServerOptions, ServiceSettings, TlsFiles, WatchedSelections, WatchingUsers,
 };
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -299,6 +299,13 @@ impl LocalStore {
     /// Returns the users that watch the store through this replica.
     pub fn watching_users(&self) -> WatchingUsers {
         self.watching_users.clone()
+    }
+
+    /// Returns which records of other clusters are watched through this replica, or `None` with an
+    /// external etcd, which ignores selections.
+    pub fn watched_selections(&self) -> Option<WatchedSelections> {
+        let counters = self.server.as_ref()?.watch_counters();
+        Some(counters.selections().clone())
     }
 
     /// The connections at the store's port that are for [tunnels](crate::peers::tunnel).

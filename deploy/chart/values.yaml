@@ -27,8 +27,9 @@ clustermesh:
   # Create EndpointSlices for remote pods of services annotated with
   # `service.cilium.io/global-sync-endpoint-slices`
   enableEndpointSliceSynchronization: false
-  # Which pods of other clusters each node reads: `all`, only those that its policies and traffic
-  # need (`needed`), or `auto`, which means `needed` in a large mesh. See docs/scale.md
+  # Which pods, identities and services of other clusters the cluster copies and each node reads:
+  # `all`, only those that policies, services and traffic need (`needed`), or `auto`, which means
+  # `needed` in a large mesh. See docs/scale.md
   podRecords: auto
   apiserver:
     service:

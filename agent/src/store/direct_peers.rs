@@ -30,7 +30,7 @@ use landbridge_kvstore_peers::node_owners::NodeOwners;
 use landbridge_kvstore_peers::pace::Pace;
 use landbridge_kvstore_peers::shared_view::{SharedView, SharedWatcher};
 use landbridge_kvstore_peers::state::PeerState;
-use landbridge_kvstore_peers::watcher::{Destination, PeerWatcher};
+use landbridge_kvstore_peers::watcher::{Destination, PeerWatcher, complete_copies};
 use landbridge_kvstore_schema::{
     Addresses, ClusterName, DirectPeer, LandbridgeRecord, cluster_of_config_key, store_name,
 };
@@ -482,6 +482,7 @@ impl DirectPeers {
             peer_store,
             destination: updates.clone(),
             rules: rules.subscribe(),
+            plan: complete_copies(),
             may_write: may_write.subscribe(),
             state: state_sender,
             claimed_nodes: claimed_sender,

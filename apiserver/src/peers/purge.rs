@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{
     Area, AuthenticationRules, CLUSTER_CONFIG_PREFIX, ClusterName, Confirmations, Drains, Epoch,
-    KeyPrefix, Keyspace, Kind, LandbridgeKey, StalePeer, TrustBundle, WantedLabels,
+    KeyPrefix, Keyspace, Kind, LandbridgeKey, PartialCopy, StalePeer, TrustBundle, WantedLabels,
     certificate_request_key, cluster_config_key, lost_cache_key, signed_certificate_key,
     synced_prefix,
 };
@@ -66,6 +66,7 @@ pub(crate) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<
 
     local_store.delete(&Epoch::copy_key(peer)).await?;
     local_store.delete(&lost_cache_key(peer)).await?;
+    local_store.delete(&PartialCopy::key(peer)).await?;
     local_store.delete(&last_response_key(peer)).await?;
     for key in [
         Confirmations::key(peer),

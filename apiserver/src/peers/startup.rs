@@ -11,7 +11,7 @@ use tokio::sync::watch;
 use super::key_files::KeyFiles;
 use super::shared_keys::SharedKeys;
 use super::tunnel::{TunnelSettings, Tunnels};
-use super::{PeerStates, PeersContext};
+use super::{PartialCopying, PeerStates, PeersContext, PodRecords};
 use crate::cluster::{ClusterContext, PublisherRole};
 use crate::store::loopback_if_unspecified;
 
@@ -23,6 +23,11 @@ pub struct PeerArgs {
     /// --direct-peers can watch those stores directly
     #[arg(long)]
     pub direct_peers: bool,
+
+    /// Which pods and services of connected clusters are copied to this cluster's store. With
+    /// --direct-peers or an external etcd, all are
+    #[arg(long, value_enum, value_name = "WHICH", default_value_t)]
+    pub pod_records: PodRecords,
 }
 
 /// The client keys with which this apiserver connects to peer clusters, and the state of each
@@ -62,6 +67,16 @@ pub(crate) fn start(
     let rules = cluster.store.access().subscribe();
     tasks.spawn_cancellable("tunnels", tunnels.clone().accept(connections, rules));
 
+    // Agents that read peers directly, or through an external etcd, do not say what they need.
+    let watched = cluster.store.watched_selections();
+    let partial_copying = watched
+        .filter(|_| !args.direct_peers)
+        .map(|watched| PartialCopying {
+            mode: args.pod_records,
+            store: cluster.store.client().clone(),
+            watched,
+        });
+
     let context = PeersContext {
         tunnels: tunnels.clone(),
         local_store: role.store.clone(),
@@ -71,6 +86,7 @@ pub(crate) fn start(
         records: cluster.records.clone(),
         keys: keys.clone(),
         has_direct_peers: args.direct_peers,
+        partial_copying,
         is_publisher: role.is_publisher.clone(),
     };
 

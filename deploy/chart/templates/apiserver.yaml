@@ -249,6 +249,9 @@ spec:
             - {name: LANDBRIDGE_APISERVER_PUBLIC_URL, value: {{ join "," .Values.clustermesh.apiserver.publicURLs | quote }}}
             {{- end }}
             - {name: LANDBRIDGE_APISERVER_DIRECT_PEERS, value: {{ not .Values.clustermesh.apiserver.kvstoremesh.enabled | quote }}}
+            {{- with .Values.clustermesh.podRecords }}
+            - {name: LANDBRIDGE_APISERVER_POD_RECORDS, value: {{ quote . }}}
+            {{- end }}
             - {name: LANDBRIDGE_APISERVER_GATEWAY_API, value: {{ .Values.gatewayAPI.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_MCS_API, value: {{ .Values.clustermesh.mcsapi.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_SYNC_ENDPOINT_SLICES, value: {{ .Values.clustermesh.enableEndpointSliceSynchronization | quote }}}

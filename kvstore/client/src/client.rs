@@ -611,6 +611,18 @@ impl KvClient {
         feed::start(self.clone(), prefix, progress_interval, max_keys, None)
     }
 
+    /// Combines [`KvClient::feed_with_limit`] and [`KvClient::feed_with_selection`].
+    pub fn feed_with_limit_and_selection(
+        &self,
+        prefix: &str,
+        max_keys: usize,
+        progress_interval: Duration,
+        selection: watch::Receiver<Arc<RecordSelection>>,
+    ) -> Feed {
+        let selection = Some(selection);
+        feed::start(self.clone(), prefix, progress_interval, max_keys, selection)
+    }
+
     /// Lists and watches the keys with `prefix`, and sends
     /// [`FeedEvent::Progress`](crate::FeedEvent::Progress) after each `interval` without other
     /// events.

@@ -21,7 +21,8 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    Epoch, KeyError, Keyspace, Kind, LandbridgeRecord as _, NamespacedName, RecordName, Usage,
+    Epoch, IpOrPrefix, KeyError, Keyspace, Kind, LandbridgeRecord as _, NamespacedName,
+    PartialCopy, RecordName, RecordSelection, Usage,
 };
 
 use self::slices::Slices;
@@ -76,6 +77,8 @@ pub struct Mirror {
     /// The latest marker that the peer cluster has published so that readers can tell which of its
     /// changes they have received. `None` if the peer publishes no such markers, as with Cilium.
     epoch: Option<Epoch>,
+    /// Which of the peer's pods and services were read, or `None` if all were.
+    partial_copy: Option<PartialCopy>,
 }
 
 #[derive(Debug)]
@@ -117,6 +120,7 @@ impl Mirror {
             changes: 0,
             slices: None,
             epoch: None,
+            partial_copy: None,
         }
     }
 
@@ -143,6 +147,39 @@ impl Mirror {
             Some(name) => self.insert(name, value),
             None => Vec::new(),
         }
+    }
+
+    /// Sets which of the peer's pods and services are read from now on; `None` stands for all.
+    /// Returns the write that tells the readers of the local copy, if this is a change.
+    pub fn set_partial_copy(&mut self, copy: Option<&PartialCopy>) -> Option<Write> {
+        let encoded = |copy: &PartialCopy| Bytes::from(copy.encode());
+        let old_value = self.partial_copy.as_ref().map(encoded);
+        self.partial_copy = copy.cloned();
+        self.changes += 1;
+
+        let key = PartialCopy::key(&self.copy.cluster);
+        write_for_change(key, old_value.as_ref(), copy.map(encoded))
+    }
+
+    /// Whether the pod with the real `address` is copied, and a feed with `selection` delivers it.
+    pub fn has_selected_pod(&self, selection: &RecordSelection, address: IpAddr) -> bool {
+        let name = RecordName::Ip(IpOrPrefix::address(address));
+        let Some(record) = self.records.get(&Kind::Ips).and_then(|ips| ips.get(&name)) else {
+            return false;
+        };
+
+        let key = self.rules.origin.keyspace.key(&name);
+        record.copy().is_some() && selection.delivers(key.as_bytes(), &record.value)
+    }
+
+    pub const fn partial_copy(&self) -> Option<&PartialCopy> {
+        self.partial_copy.as_ref()
+    }
+
+    /// Returns the records of one kind as the peer has published them, including refused records.
+    pub fn values_of_kind(&self, kind: Kind) -> impl Iterator<Item = (&RecordName, &Bytes)> {
+        let records = self.records.get(&kind).into_iter().flatten();
+        records.map(|(name, record)| (name, &record.value))
     }
 
     /// Returns the key in the local store to which an admitted record is copied.
@@ -333,7 +370,14 @@ impl Mirror {
     ///
     /// `actual` must contain every key and value that is currently stored locally for that peer.
     pub fn diff<'a>(&self, actual: impl IntoIterator<Item = (&'a str, &'a [u8])>) -> Vec<Write> {
-        let actual: BTreeMap<_, _> = actual.into_iter().collect();
+        let mut actual: BTreeMap<_, _> = actual.into_iter().collect();
+
+        let partial_key = PartialCopy::key(&self.copy.cluster);
+        let old_partial = actual.remove(partial_key.as_str());
+        let old_partial = old_partial.map(Bytes::copy_from_slice);
+        let new_partial = self.partial_copy.as_ref().map(|copy| copy.encode().into());
+        let partial_write = write_for_change(partial_key, old_partial.as_ref(), new_partial);
+
         let desired: BTreeMap<String, &Bytes> = self
             .copies()
             .map(|(name, value)| (self.copy_key(name), value))
@@ -356,9 +400,10 @@ impl Mirror {
             key: (*key).to_owned(),
         });
 
-        // Write the peer cluster's progress marker last, because readers that see it assume that
-        // all of the peer's earlier changes have been copied.
-        puts.chain(deletions).chain(self.epoch_write()).collect()
+        // The `PartialCopy` must never claim a record that the store lacks. The epoch comes last,
+        // because readers that see it assume that all of the peer's earlier changes have been copied.
+        let writes = puts.chain(partial_write).chain(deletions);
+        writes.chain(self.epoch_write()).collect()
     }
 
     /// Returns a counter that increases whenever the result of [`Mirror::counts`] may have changed.

@@ -45,6 +45,11 @@ impl NodeOwners {
         self.0.get(&address).map(|owner| &owner.peer)
     }
 
+    /// Returns the number of node addresses of all peers.
+    pub fn address_count(&self) -> usize {
+        self.0.len()
+    }
+
     /// Returns the node addresses of a peer.
     pub fn of(&self, peer: &ClusterName) -> impl Iterator<Item = IpAddr> {
         self.0

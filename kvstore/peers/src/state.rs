@@ -26,6 +26,8 @@ pub struct PeerState {
     /// The round-trip time of the last request to the peer cluster's store.
     pub round_trip: Option<Duration>,
     pub counts: Counts,
+    /// Whether only the needed pods and services are requested from the peer.
+    pub is_partial: bool,
     /// The Landbridge version that the peer last published. It is empty until that is known, and for
     /// a cluster that runs Cilium.
     pub version: String,
@@ -86,6 +88,7 @@ impl PeerState {
             last_response: None,
             round_trip: None,
             counts: Counts::default(),
+            is_partial: false,
             version: String::new(),
             refused_drains: None,
             clients: None,

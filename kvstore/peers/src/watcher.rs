@@ -17,18 +17,21 @@
 //! - After a failed write, a full sync compares all records with the copy and repairs it.
 //! - Only the apiserver that holds the publisher lock writes. The other apiservers also watch, so
 //!   that they are ready to take over.
+//! - In a very large mesh, a [`CopyPlan`] limits which pods and services are read.
 
 mod backlog;
 mod destination;
 mod records;
+mod selection;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::ops::ControlFlow;
+use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_daemon::chain;
-use landbridge_kvstore_client::{ClientError, FeedEvent, KvClient};
+use landbridge_kvstore_client::{ClientError, Feed, FeedEvent, KvClient};
 use landbridge_kvstore_schema::{
     Capabilities, ClusterConfig, ClusterName, EndpointSlicesExportMode, Kind, cluster_config_key,
     synced_prefix,
@@ -40,6 +43,8 @@ use tracing::{info, warn};
 pub use self::destination::Destination;
 pub use self::records::mirrored_config;
 use self::records::{ListState, PeerRecords, TooManyRecords};
+use self::selection::PeerSelection;
+pub use self::selection::{CopyPlan, CopyPlans, complete_copies};
 use super::admission::{AdmissionRules, KINDS};
 use super::pace::{PROBE_INTERVAL, Pace};
 use super::state::{Outage, PeerState, Phase};
@@ -62,6 +67,7 @@ pub struct PeerWatcher<D> {
     pub peer_store: KvClient,
     pub destination: D,
     pub rules: watch::Receiver<AdmissionRules>,
+    pub plan: CopyPlans,
     /// Whether the watcher may write the local copy of the peer cluster's records. Each change to
     /// `true` starts a full sync.
     pub may_write: watch::Receiver<bool>,
@@ -241,6 +247,9 @@ impl<D: Destination> PeerWatcher<D> {
     /// Each iteration handles one trigger and then writes the resulting changes. Returns when the
     /// sync has to start over, for example because the peer's config no longer equals `config`.
     async fn copy_records(&self, config: &ClusterConfig) {
+        let mut plan = self.plan.clone();
+        let first_plan = self.wait_for_plan(&mut plan).await;
+
         let mut rules = self.rules.clone();
         let mut may_write = self.may_write.clone();
         let mut probed_state = self.state.subscribe();
@@ -248,11 +257,7 @@ impl<D: Destination> PeerWatcher<D> {
             rules.borrow_and_update().clone(),
             config.capabilities.endpoint_slices_export_mode,
         );
-        let mut feed = self.peer_store.feed_with_limit(
-            STATE_PREFIX,
-            MAX_RECORDS,
-            self.pace.progress_interval(),
-        );
+        let mut feed = self.open_feed(&first_plan, &mut records);
 
         let mut housekeeping = interval(CHECK_INTERVAL);
         housekeeping.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -287,6 +292,15 @@ impl<D: Destination> PeerWatcher<D> {
                     if changed.is_err() { return }
                     records.set_rules(rules.borrow_and_update().clone());
                 }
+                Ok(()) = plan.changed() => {
+                    let Some(plan) = plan.borrow_and_update().clone() else { continue };
+                    match &mut records.selection {
+                        Some(selection) => selection.set_plan(&plan, &records.mirror),
+                        None if plan.records.is_everything() => {}
+                        // A feed without a selection cannot be narrowed.
+                        None => return,
+                    }
+                }
                 changed = may_write.changed() => {
                     if changed.is_err() { return }
                     // Do a full sync when this replica becomes the writer, because another replica
@@ -299,6 +313,9 @@ impl<D: Destination> PeerWatcher<D> {
                 }
                 _ = housekeeping.tick(), if records.has_work_for_later() => {
                     self.report_record_counts(&mut records);
+                    if let Some(selection) = &mut records.selection {
+                        selection.note_time(Instant::now().into_std());
+                    }
                     // List the peer's records again if some were dropped for exceeding a record
                     // limit, and there is now room for them.
                     if records.mirror.needs_relist() && started.elapsed() >= RELIST_INTERVAL { return }
@@ -307,6 +324,7 @@ impl<D: Destination> PeerWatcher<D> {
                 }
             }
 
+            records.request_selection();
             if let Some(nodes) = records.changed_nodes() {
                 self.claimed_nodes.send_replace(Some(nodes));
             }
@@ -314,6 +332,38 @@ impl<D: Destination> PeerWatcher<D> {
                 return;
             }
         }
+    }
+
+    async fn wait_for_plan(&self, plan: &mut CopyPlans) -> Arc<CopyPlan> {
+        loop {
+            if let Some(latest_plan) = plan.borrow_and_update().clone() {
+                return latest_plan;
+            }
+
+            let waiting_for =
+                "this cluster to publish its policies and services, which tell what to copy";
+            self.set_phase(Phase::Syncing {
+                waiting_for: waiting_for.to_owned(),
+            });
+            if plan.changed().await.is_err() {
+                // The owner of the plan also stops this watcher.
+                return std::future::pending().await;
+            }
+        }
+    }
+
+    /// Starts to list and watch the peer's records, as far as `plan` wants them.
+    fn open_feed(&self, plan: &CopyPlan, records: &mut PeerRecords) -> Feed {
+        let store = &self.peer_store;
+        let interval = self.pace.progress_interval();
+        if plan.records.is_everything() {
+            return store.feed_with_limit(STATE_PREFIX, MAX_RECORDS, interval);
+        }
+
+        let selection = PeerSelection::new(plan, &records.mirror);
+        let requests = selection.subscribe();
+        records.selection = Some(selection);
+        store.feed_with_limit_and_selection(STATE_PREFIX, MAX_RECORDS, interval, requests)
     }
 
     /// Rereads the peer's cluster config, and returns whether it is now missing, invalid or
@@ -329,7 +379,10 @@ impl<D: Destination> PeerWatcher<D> {
     /// Updates the numbers of admitted and refused records in the peer's status.
     fn report_record_counts(&self, records: &mut PeerRecords) {
         if let Some(counts) = records.changed_counts() {
-            self.state.send_modify(|state| state.counts = counts);
+            self.state.send_modify(|state| {
+                state.counts = counts;
+                state.is_partial = records.mirror.partial_copy().is_some();
+            });
         }
     }
 
@@ -353,7 +406,8 @@ impl<D: Destination> PeerWatcher<D> {
             }
         }
 
-        if records.list == ListState::Complete && records.can_write {
+        let is_complete = records.list == ListState::Complete && !records.awaits_found_namespaces();
+        if is_complete && records.can_write {
             self.write(records).await;
         }
         ControlFlow::Continue(())

@@ -47,6 +47,7 @@
 //! landbridge/health/<node>/certificate             text            renewed certificate of the agent
 //! landbridge/workloads/<node>/requests             WorkloadRequests      from the node's agent, for mTLS
 //! landbridge/workloads/<node>/certificates         WorkloadCertificates  the answer
+//! landbridge/lock/wanted-records/<lease>/<n>       RecordSelection what a replica wants to copy from peers; has a lease
 //! landbridge/config/peers/<cluster>                Peer            a cluster that this one reads
 //! landbridge/config/peer-keys/<cluster>            encrypted       this cluster's client key for a peer
 //! landbridge/config/requested-peer-keys/<cluster>  encrypted       the same, without a certificate yet

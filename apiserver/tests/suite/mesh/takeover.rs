@@ -131,6 +131,7 @@ async fn only_the_publisher_writes() {
         records,
         keys,
         has_direct_peers: false,
+        partial_copying: None,
         is_publisher: is_publisher_receiver,
     };
     let mut peer_tasks = Tasks::new();

@@ -4,7 +4,7 @@ use std::time::SystemTime;
 
 use landbridge_kvstore_client::{ClientError, Creation, KvClient, Write};
 use landbridge_kvstore_schema::{
-    ClusterName, Keyspace, cluster_config_key, lost_cache_key, rfc3339,
+    ClusterName, Keyspace, PartialCopy, cluster_config_key, lost_cache_key, rfc3339,
 };
 use tracing::info;
 
@@ -56,6 +56,7 @@ impl Destination for KvClient {
                     .key_values,
             );
         }
+        stored_records.extend(self.get(&PartialCopy::key(peer)).await?);
         let stored_records = stored_records
             .iter()
             .map(|record| (record.key.as_str(), &record.value[..]));

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
@@ -11,19 +12,22 @@ use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Feed, FeedEvent, Write};
 use landbridge_kvstore_schema::{
     Capabilities, ClusterConfig, ClusterEncryption, ClusterId, EndpointSlicesExportMode, Epoch,
-    Forwarding, Translation, cluster_config_key,
+    Forwarding, RecordSelection, Translation, cluster_config_key,
 };
 
 use super::super::admission::AdmissionRules;
 use super::super::mirror::{Counts, Mirror};
 use super::super::state::Phase;
 use super::backlog::{Backlog, MAX_DELAY};
+use super::selection::PeerSelection;
 
 /// A batch of writes to the local copy of a peer's records is flushed when it reaches this length.
 const MAX_BATCH_LEN: usize = 256;
 
 pub(super) struct PeerRecords {
     pub(super) mirror: Mirror,
+    /// The pods and services that are requested from the peer, or `None` if the feed has no selection.
+    pub(super) selection: Option<PeerSelection>,
     /// The peer's encoded cluster config, in the form in which the local agents read it.
     pub(super) config: Vec<u8>,
     /// The queued writes that have yet to be applied to the local copy of the peer's records.
@@ -81,6 +85,7 @@ impl PeerRecords {
             } else {
                 mirror
             },
+            selection: None,
             pending: Vec::new(),
             revision: 0,
             list: ListState::Incomplete,
@@ -129,11 +134,19 @@ impl PeerRecords {
                 self.relist.get_or_insert_default();
                 return;
             }
-            FeedEvent::Upsert(record) => (
-                self.mirror.upsert(&record.key, record.value),
-                record.mod_revision,
-            ),
-            FeedEvent::Delete { key, revision } => (self.mirror.delete(&key), revision),
+            FeedEvent::Upsert(record) => {
+                if let Some(selection) = &mut self.selection {
+                    selection.note_upsert(&self.mirror.rules().origin, &record.key, &record.value);
+                }
+                let writes = self.mirror.upsert(&record.key, record.value);
+                (writes, record.mod_revision)
+            }
+            FeedEvent::Delete { key, revision } => {
+                if let Some(selection) = &mut self.selection {
+                    selection.note_deletion();
+                }
+                (self.mirror.delete(&key), revision)
+            }
             FeedEvent::Synced { revision } => {
                 if self.list == ListState::Incomplete {
                     self.list = ListState::Complete;
@@ -148,9 +161,13 @@ impl PeerRecords {
                 (self.mirror.upsert(Epoch::KEY, epoch), revision)
             }
             FeedEvent::Progress { revision } => (Vec::new(), revision),
+            FeedEvent::Selected {
+                selection,
+                is_applied,
+            } => (self.confirm(&selection, is_applied), self.revision),
             // The peer has too many records. The caller, `apply_available`, reports that as an
             // error.
-            FeedEvent::Selected { .. } | FeedEvent::TooManyKeys { .. } => return,
+            FeedEvent::TooManyKeys { .. } => return,
             FeedEvent::Interrupted { error } => {
                 self.interruption = Some(chain(&error));
                 if self.list == ListState::Complete {
@@ -173,12 +190,56 @@ impl PeerRecords {
         }
     }
 
+    /// Returns the write that tells the agents which records the feed delivers from now on.
+    fn confirm(&mut self, confirmed: &Arc<RecordSelection>, is_applied: bool) -> Vec<Write> {
+        let Some(selection) = &mut self.selection else {
+            return Vec::new();
+        };
+        if !selection.confirm(confirmed) {
+            return Vec::new();
+        }
+
+        // The store of Cilium or of an older version sends everything.
+        let copy = if is_applied {
+            selection.requested()
+        } else {
+            None
+        };
+        Vec::from_iter(self.mirror.set_partial_copy(copy))
+    }
+
+    /// Whether a full sync would be incomplete, or delete records that are still needed. The first
+    /// listing only tells which further namespaces the peer's exports and identities call for.
+    pub(super) fn awaits_found_namespaces(&self) -> bool {
+        let Some((selection, copy)) = self.selection.as_ref().zip(self.mirror.partial_copy())
+        else {
+            return false;
+        };
+        self.needs_full_sync && selection.has_found_more_than(copy)
+    }
+
+    /// Requests the records that the plan wants, if that is due.
+    pub(super) fn request_selection(&mut self) {
+        if let Some(selection) = &mut self.selection {
+            selection.request(&self.mirror);
+        }
+    }
+
+    /// Whether an event with `revision` may stem from a change of the selection. It then says nothing
+    /// about how late the peer's own changes arrive.
+    fn may_follow_selection(&self, revision: i64) -> bool {
+        let selection = self.selection.as_ref();
+        selection.is_some_and(|selection| selection.is_changing() || revision <= self.revision)
+    }
+
     fn measure_delay(&mut self, event: &FeedEvent, now: Instant) {
         match event {
             // A listing has the revision of its first page, so a long one is already outdated.
             FeedEvent::Synced { revision } => self.backlog.note_progress(*revision, now),
             // A listing also delivers records that were written long ago.
             _ if self.is_listing() => {}
+            FeedEvent::Upsert(record) if self.may_follow_selection(record.mod_revision) => {}
+            FeedEvent::Delete { revision, .. } if self.may_follow_selection(*revision) => {}
             FeedEvent::Upsert(record) => self.backlog.note_change(record.mod_revision, now),
             FeedEvent::Delete { revision, .. } => self.backlog.note_change(*revision, now),
             FeedEvent::Progress { revision } => self.backlog.note_progress(*revision, now),
@@ -189,14 +250,19 @@ impl PeerRecords {
     /// Returns [`Phase::Synced`] if the records in memory are current, and otherwise what they are
     /// waiting for. A store may answer probes long before an interrupted watch recovers.
     pub(super) fn phase(&self) -> Phase {
+        let selection = self.selection.as_ref();
         let waiting_for = match &self.interruption {
             Some(error) => format!("updates to its records: {error}"),
-            None if self.is_listing() => "the list of its records".to_owned(),
-            None if self.backlog.is_late() => format!(
-                "updates to its records, which are more than {} s late; check the bandwidth between the clusters, \
+            None if self.is_listing() || self.awaits_found_namespaces() => {
+                "the list of its records".to_owned()
+            }
+            None if self.backlog.is_late() || selection.is_some_and(PeerSelection::is_late) => {
+                format!(
+                    "updates to its records, which are more than {} s late; check the bandwidth between the clusters, \
                  and the load in this cluster",
-                MAX_DELAY.as_secs()
-            ),
+                    MAX_DELAY.as_secs()
+                )
+            }
             None => return Phase::Synced,
         };
         Phase::Syncing { waiting_for }
@@ -208,11 +274,15 @@ impl PeerRecords {
     }
 
     /// Whether the watcher's timer has work to do: report new numbers of admitted and refused
-    /// records, retry a failed request, or list the peer's records again.
+    /// records, retry a failed request, list the peer's records again, or time a selection.
     pub(super) fn has_work_for_later(&self) -> bool {
         self.reported_changes != self.mirror.changes()
             || !self.can_write
             || self.mirror.needs_relist()
+            || self
+                .selection
+                .as_ref()
+                .is_some_and(PeerSelection::is_changing)
     }
 
     /// Returns how many of the peer's records passed and failed validation, or `None` if nothing
@@ -311,10 +381,11 @@ pub fn mirrored_config(
 #[cfg(test)]
 mod tests {
     use landbridge_kvstore_client::KeyValue;
-    use landbridge_kvstore_schema::LandbridgeRecord as _;
+    use landbridge_kvstore_schema::{LandbridgeRecord as _, NamespacedName, RecordName};
 
     use super::*;
     use crate::admission::tests::{lyon, service};
+    use crate::watcher::CopyPlan;
 
     fn upsert(key: &str, value: Vec<u8>) -> FeedEvent {
         FeedEvent::Upsert(KeyValue {
@@ -379,6 +450,56 @@ mod tests {
             );
             assert!(is_current_after(FeedEvent::Progress { revision: 9 }));
         }
+    }
+
+    /// Returns the records of a peer whose first, empty selection has been listed.
+    fn selecting(is_applied: bool, listed: Vec<FeedEvent>) -> PeerRecords {
+        let mut records = PeerRecords::new(lyon(), EndpointSlicesExportMode::ServicesOnly);
+        records.selection = Some(PeerSelection::new(&CopyPlan::default(), &records.mirror));
+
+        for event in listed {
+            records.apply(event);
+        }
+        answer(&mut records, is_applied);
+        records.apply(FeedEvent::Synced { revision: 7 });
+        records
+    }
+
+    fn answer(records: &mut PeerRecords, is_applied: bool) {
+        let requests = records.selection.as_ref().unwrap().subscribe();
+        let selection = Arc::clone(&requests.borrow());
+        records.apply(FeedEvent::Selected {
+            selection,
+            is_applied,
+        });
+    }
+
+    #[test]
+    fn a_copy_is_partial_only_if_the_peer_applies_the_selection() {
+        for is_applied in [true, false] {
+            let records = selecting(is_applied, Vec::new());
+            assert_eq!(records.mirror.partial_copy().is_some(), is_applied);
+        }
+    }
+
+    #[test]
+    fn the_first_sync_waits_for_the_services_that_the_peer_exports() {
+        let name = RecordName::ServiceExport(NamespacedName::new("shop", "db").unwrap());
+        let export = upsert(&lyon().origin.keyspace.key(&name), Vec::new());
+        let mut records = selecting(true, vec![export]);
+        assert!(records.awaits_found_namespaces() && records.phase() != Phase::Synced);
+
+        records.request_selection();
+        answer(&mut records, true);
+        assert!(!records.awaits_found_namespaces() && records.phase() == Phase::Synced);
+        assert!(
+            records
+                .mirror
+                .partial_copy()
+                .unwrap()
+                .namespaces
+                .contains("shop")
+        );
     }
 
     #[test]

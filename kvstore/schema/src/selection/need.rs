@@ -82,6 +82,20 @@ impl Need {
         }
     }
 
+    /// Returns the selector, if only the identities of a peer tell in which of its namespaces the
+    /// needed pods are.
+    pub fn selector_across_namespaces(
+        &self,
+        is_peer: impl Fn(&ClusterName) -> bool,
+    ) -> Option<&Selector> {
+        let Self::Matching(selector) = self else {
+            return None;
+        };
+
+        let selects_peers = !clusters_of(selector, is_peer).is_empty();
+        (selects_peers && namespaces_of(selector).is_none()).then_some(selector)
+    }
+
     /// `needs_identity` says whether the rule has to know the identity of a pod even if it selects
     /// all pods of the cluster.
     fn of_rule(policy: &Policy, rule: &PolicyRule, needs_identity: bool) -> Vec<Self> {

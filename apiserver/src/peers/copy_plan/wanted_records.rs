@@ -1,0 +1,157 @@
+//! Collects the records that this cluster wants to copy, within fixed limits. This module does no I/O.
+
+use std::collections::BTreeMap;
+
+use landbridge_kvstore_schema::{ANY_CLUSTER, ClusterName, ObjectName, RecordSelection, Topic};
+
+/// A peer is copied completely once this many of its namespaces and single pods are wanted. Each
+/// further one would change its `PartialCopy`, which every node reads.
+const MAX_TOPICS_OF_PEER: usize = 1024;
+/// All peers are copied completely once this many namespaces are wanted from all of them.
+const MAX_TOPICS_OF_MESH: usize = 2048;
+/// So many topics with names of the maximum length still fit into one [`RecordSelection`].
+const TOPICS_PER_ADDITION: usize = 2000;
+
+/// A growing set of namespaces, single pods and whole clusters.
+#[derive(Clone, Debug, Default)]
+pub(super) struct WantedRecords {
+    selection: RecordSelection,
+    /// The number of topics that were added for each cluster, and for [`ANY_CLUSTER`].
+    topic_counts: BTreeMap<String, usize>,
+    /// What `selection` has gained since the last [`Self::take_additions`].
+    additions: RecordSelection,
+}
+
+impl WantedRecords {
+    /// Adds what has to be copied for a reader of `selection`. Names that no peer or namespace can
+    /// have are ignored.
+    pub(super) fn add(
+        &mut self,
+        selection: &RecordSelection,
+        is_peer: impl Fn(&ClusterName) -> bool,
+    ) {
+        for (cluster, topic) in selection.iter() {
+            let Some(topic) = topic.to_copy() else {
+                continue;
+            };
+            if self.selection.has(cluster, &topic) {
+                continue;
+            }
+
+            let is_known_cluster = cluster == ANY_CLUSTER
+                || ClusterName::new(cluster).is_ok_and(|name| is_peer(&name));
+            let is_valid_topic = match &topic {
+                Topic::Namespace(name) => ObjectName::new(name).is_ok(),
+                _ => true,
+            };
+            if is_known_cluster && is_valid_topic {
+                self.insert(cluster, topic);
+            }
+        }
+    }
+
+    /// Returns what was added since the last call, in parts that can be encoded.
+    pub(super) fn take_additions(&mut self) -> Vec<RecordSelection> {
+        let additions = std::mem::take(&mut self.additions);
+        let topics: Vec<_> = additions.iter().collect();
+
+        let parts = topics.chunks(TOPICS_PER_ADDITION);
+        parts.map(|part| part.iter().copied().collect()).collect()
+    }
+
+    pub(super) fn into_selection(self) -> RecordSelection {
+        self.selection
+    }
+
+    fn insert(&mut self, cluster: &str, topic: Topic<'_>) {
+        let limit = match cluster {
+            ANY_CLUSTER => MAX_TOPICS_OF_MESH,
+            _ => MAX_TOPICS_OF_PEER,
+        };
+        let count = self.topic_counts.entry(cluster.to_owned()).or_default();
+        *count += 1;
+
+        let topic = if *count > limit { Topic::All } else { topic };
+        self.selection.insert(cluster, topic.borrowed());
+        self.additions.insert(cluster, topic);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    fn is_peer(name: &ClusterName) -> bool {
+        name.as_str() != "made-up"
+    }
+
+    fn pods(cluster: &str, count: usize) -> RecordSelection {
+        let mut selection = RecordSelection::default();
+        for number in (0..).take(count) {
+            selection.insert(cluster, Topic::PodAt(Ipv4Addr::from_bits(number).into()));
+        }
+        selection
+    }
+
+    #[test]
+    fn a_reader_gets_what_it_needs_and_nothing_for_made_up_names() {
+        let shop = || "shop".into();
+        let cases = [
+            (
+                "lyon",
+                Topic::IdentitiesIn(shop()),
+                Some(Topic::Namespace(shop())),
+            ),
+            (
+                "*",
+                Topic::ServicesIn(shop()),
+                Some(Topic::Namespace(shop())),
+            ),
+            ("lyon", Topic::All, Some(Topic::All)),
+            ("lyon", Topic::AllIdentities, None),
+            ("lyon", Topic::Identity(7), None),
+            ("lyon", Topic::PodsWith(7), None),
+            ("lyon", Topic::Namespace("no/name".into()), None),
+            ("made-up", Topic::All, None),
+        ];
+
+        for (cluster, topic, expected) in cases {
+            let mut wanted = WantedRecords::default();
+            wanted.add(&RecordSelection::of(cluster, topic.clone()), is_peer);
+
+            let expected = expected.map_or_default(|topic| RecordSelection::of(cluster, topic));
+            assert_eq!(wanted.into_selection(), expected, "{cluster}: {topic:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_peer_above_the_limit_is_copied_completely() {
+        let mut wanted = WantedRecords::default();
+        for _ in 0..2 {
+            wanted.add(&pods("lyon", MAX_TOPICS_OF_PEER), is_peer);
+            wanted.add(&pods("nice", MAX_TOPICS_OF_PEER + 1), is_peer);
+        }
+
+        let mut expected = pods("lyon", MAX_TOPICS_OF_PEER);
+        expected.insert("nice", Topic::All);
+        assert_eq!(wanted.into_selection(), expected);
+    }
+
+    #[test]
+    fn the_additions_can_be_decoded_and_add_up_to_the_whole() {
+        let mut wanted = WantedRecords::default();
+        for peer in 0..30 {
+            wanted.add(&pods(&format!("peer-{peer}"), MAX_TOPICS_OF_PEER), is_peer);
+        }
+
+        let mut sum = RecordSelection::default();
+        for addition in wanted.take_additions() {
+            sum.add(&RecordSelection::decode(&addition.encode()).unwrap());
+        }
+        assert!(wanted.take_additions().is_empty());
+        assert!(sum.size() > RecordSelection::MAX_SIZE);
+        assert_eq!(sum, wanted.into_selection());
+    }
+}
