@@ -315,6 +315,7 @@ impl MetricSources {
 
         Self::encode_peer_states(encoder, &peers)?;
         Self::encode_peer_lag(encoder, &peers, now)?;
+        Self::encode_partial_copies(encoder, &peers)?;
         Self::encode_refused_records(encoder, &peers)
     }
 
@@ -337,6 +338,23 @@ impl MetricSources {
             "1 for the current state of a peer",
             None,
             states,
+        )
+    }
+
+    fn encode_partial_copies(
+        encoder: &mut DescriptorEncoder<'_>,
+        peers: &[(String, PeerState)],
+    ) -> fmt::Result {
+        let samples = peers.iter().map(|(name, peer)| {
+            let is_partial = i64::from(peer.is_partial);
+            ([peer_label(name)], ConstGauge::new(is_partial))
+        });
+        encode_samples(
+            encoder,
+            "landbridge_apiserver_peer_partial_copy",
+            "1 if only the needed pods and services of a peer are copied",
+            None,
+            samples,
         )
     }
 

@@ -250,6 +250,7 @@ fn peer_status(name: &ClusterName, peer: &PeerSnapshot, now: Instant) -> PeerSta
         identities: records(Kind::Identities),
         addresses: records(Kind::Ips),
         services: records(Kind::Services),
+        is_partial: state.is_partial,
         refused: state.counts.refused.values().sum(),
         refusals: state.counts.refusals.clone(),
         reads_flows: peer.reads_flows,

@@ -100,6 +100,15 @@ fn aliases_cell(peer: &PeerStatus) -> String {
     escaped(&aliases.join(","))
 }
 
+/// Shows a number of copied pods or services, and says so if the peer may have more.
+fn copied_count_cell(peer: &PeerStatus, count: u32) -> String {
+    if peer.is_partial {
+        format!("{count} needed")
+    } else {
+        count.to_string()
+    }
+}
+
 const fn store_connection_cell(peer: &PeerStatus) -> &'static str {
     if peer.is_tunneled_via_transit {
         "via the transit cluster"
@@ -141,8 +150,8 @@ fn cells(cluster: &GetStatusResponse, peer: &PeerStatus) -> Vec<String> {
         millis(peer.round_trip_micros),
         encryption_state,
         peer.nodes.to_string(),
-        peer.addresses.to_string(),
-        peer.services.to_string(),
+        copied_count_cell(peer, peer.addresses),
+        copied_count_cell(peer, peer.services),
         peer.refused.to_string(),
         if peer.node_cidrs.is_empty() {
             "-".to_owned()
