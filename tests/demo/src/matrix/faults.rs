@@ -95,7 +95,7 @@ pub enum Fault {
     ForgottenAddress,
     /// The same as `reused-address`, but all agents read the stores of other clusters directly (`--direct-peers`)
     ReusedAddressDirectPeers,
-    /// Nodes read only the pods that they need (`--pod-records needed`), and a new pod of another namespace on the clients' node has a policy that needs all pods
+    /// Clusters and nodes read only the records that they need (`--pod-records needed`), and a new pod of another namespace on the clients' node has a policy that needs all pods
     GrowingSelection,
     /// The same as `label-change`, but nodes read only the pods that they need
     LabelChangeNeededPods,

@@ -546,6 +546,7 @@ fn start_cluster(
     // Only cluster a is connected to the simulated peers, so the others would read all pods.
     if setup == Setup::NeededPods || settings.simulated_nodes > LARGE_MESH_NODES {
         agent_flags.extend(["--pod-records", "needed"]);
+        apiserver_flags.extend(["--pod-records", "needed"]);
     }
 
     let flags = Flags {
