@@ -9,19 +9,22 @@ use std::ops::RangeInclusive;
 use landbridge_bpf_maps::{Address, CidrKey, IPV4_PREFIX_BITS};
 use landbridge_kvstore_schema::IpPrefix;
 
-/// An inclusive range of addresses. IPv4 addresses are mapped into IPv6.
+/// The addresses of a CIDR. IPv4 addresses are mapped into IPv6.
+///
+/// An agent keeps several ranges for each node of the mesh. Padding would nearly double their size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(Rust, packed)]
 pub(crate) struct Range {
     first: u128,
-    last: u128,
+    /// The number of low bits in which the addresses differ, up to 128.
+    host_bits: u8,
 }
 
 impl Range {
     pub(crate) fn address(address: IpAddr) -> Self {
-        let bits = bits(address);
         Self {
-            first: bits,
-            last: bits,
+            first: bits(address),
+            host_bits: 0,
         }
     }
 
@@ -30,49 +33,49 @@ impl Range {
     }
 
     pub(crate) fn of_key(key: CidrKey) -> Self {
-        let first = u128::from_be_bytes(key.address.0);
         let host_bits = u128::BITS - key.prefix_len;
         Self {
-            first,
-            last: first
-                | 1_u128
-                    .checked_shl(host_bits)
-                    .map_or(u128::MAX, |size| size - 1),
+            first: u128::from_be_bytes(key.address.0),
+            host_bits: u8::try_from(host_bits).expect("an address has only 128 bits"),
         }
     }
 
     /// The /16 of an IPv4 address, or the /64 of an IPv6 address.
     pub(crate) fn block(address: IpAddr) -> Self {
-        let host = if address.to_canonical().is_ipv4() {
-            u16::MAX.into()
+        let host_bits = if address.to_canonical().is_ipv4() {
+            16
         } else {
-            u128::from(u64::MAX)
+            64
         };
         Self {
-            first: bits(address) & !host,
-            last: bits(address) | host,
+            first: bits(address) >> host_bits << host_bits,
+            host_bits,
         }
+    }
+
+    const fn last(self) -> u128 {
+        self.first | !u128::MAX.unbounded_shl(self.host_bits as u32)
     }
 
     /// Returns the /16 or /64 [blocks](Self::block) that contain the first and the last address of
     /// a prefix.
     pub(crate) fn blocks(self) -> RangeInclusive<Self> {
         let block = |bits: u128| Self::block(Address(bits.to_be_bytes()).into());
-        block(self.first)..=block(self.last)
+        block(self.first)..=block(self.last())
     }
 
     /// Returns the number of addresses in the range, minus one.
     pub(crate) const fn span(self) -> u128 {
-        self.last - self.first
+        self.last() - self.first
     }
 
     pub(crate) const fn overlaps(self, other: Self) -> bool {
-        self.first <= other.last && other.first <= self.last
+        self.first <= other.last() && other.first <= self.last()
     }
 
     /// Whether all addresses of `inner` are in this range.
     pub(crate) const fn covers(self, inner: Self) -> bool {
-        self.first <= inner.first && inner.last <= self.last
+        self.first <= inner.first && inner.last() <= self.last()
     }
 
     /// Whether the range has special-purpose addresses, which cannot belong to a cluster.
@@ -96,7 +99,7 @@ impl Range {
             v6(0xff00, 0xffff),
         ]
         .into_iter()
-        .any(|(first, last)| self.overlaps(Self { first, last }))
+        .any(|(first, last)| self.first <= last && first <= self.last())
     }
 
     /// Returns the address at `offset` from the start, or `None` if the range is too short.
@@ -104,7 +107,7 @@ impl Range {
         let bits = self
             .first
             .checked_add(offset)
-            .filter(|bits| *bits <= self.last)?;
+            .filter(|bits| *bits <= self.last())?;
         Some(Address(bits.to_be_bytes()).into())
     }
 }
@@ -147,13 +150,13 @@ pub(crate) fn covers(outer: CidrKey, inner: CidrKey) -> bool {
 /// A map from non-overlapping IP address ranges to the owner of each range.
 #[derive(Clone, Debug)]
 pub(crate) struct Ranges<T> {
-    by_first: BTreeMap<u128, (u128, T)>,
+    owners: BTreeMap<Range, T>,
 }
 
 impl<T> Default for Ranges<T> {
     fn default() -> Self {
         Self {
-            by_first: BTreeMap::new(),
+            owners: BTreeMap::new(),
         }
     }
 }
@@ -161,17 +164,26 @@ impl<T> Default for Ranges<T> {
 impl<T> Ranges<T> {
     /// Returns the owners of all ranges that overlap with `range`, sorted by address.
     pub(crate) fn overlapping(&self, range: Range) -> impl Iterator<Item = &T> {
+        let start = Range {
+            first: range.first,
+            host_bits: 0,
+        };
+
         // The ranges are disjoint, so at most one range that starts before `range` can overlap it.
         let preceding_range = self
-            .by_first
-            .range(..range.first)
+            .owners
+            .range(..start)
             .next_back()
-            .filter(|(_, (last, _))| *last >= range.first);
-        let inner_ranges = self.by_first.range(range.first..=range.last);
+            .filter(|(other, _)| other.overlaps(range));
+        let inner_ranges = self
+            .owners
+            .range(start..)
+            .take_while(move |(other, _)| other.overlaps(range));
+
         preceding_range
             .into_iter()
             .chain(inner_ranges)
-            .map(|(_, (_, owner))| owner)
+            .map(|(_, owner)| owner)
     }
 
     pub(crate) fn overlaps(&self, range: Range) -> bool {
@@ -179,23 +191,19 @@ impl<T> Ranges<T> {
     }
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
-        let address = bits(address);
-        self.by_first
-            .range(..=address)
-            .next_back()
-            .is_some_and(|(_, (last, _))| *last >= address)
+        self.overlaps(Range::address(address))
     }
 
     /// Adds an address range, unless it overlaps a range that is already in the map.
     pub(crate) fn insert_if_free(&mut self, range: Range, owner: T) {
         if !self.overlaps(range) {
-            self.by_first.insert(range.first, (range.last, owner));
+            self.owners.insert(range, owner);
         }
     }
 
-    /// Removes the range that starts at the same address as `range`.
+    /// Removes exactly this range, if the map has it.
     pub(crate) fn remove(&mut self, range: Range) {
-        self.by_first.remove(&range.first);
+        self.owners.remove(&range);
     }
 }
 

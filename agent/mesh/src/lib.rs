@@ -45,6 +45,8 @@ mod maps;
 mod records;
 mod routing;
 
+mod node_table;
+
 mod address_ranges;
 mod names;
 
@@ -75,6 +77,7 @@ pub use mesh::{
 };
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};
+pub use node_table::{EntryChange, Named, NodeTable};
 pub use policy::{
     Allowed, HttpMatcher, NameSelector, NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch,
     PolicyName, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget, RuleList,

@@ -805,6 +805,11 @@ impl Mesh {
 
     /// Computes the topology from the node records of all clusters, starting with this node.
     fn topology(&self) -> Topology {
+        self.topology_after(self.caches.last_topology.as_ref())
+    }
+
+    /// Like [`Mesh::topology`], but shares the unchanged nodes with the given topology.
+    fn topology_after(&self, previous: Option<&Topology>) -> Topology {
         let own_record = self.records.own.nodes().get_key_value(&self.local.node);
         let this_node = own_record.map(|(name, record)| (&self.local.cluster, name, record.node()));
 
@@ -825,6 +830,7 @@ impl Mesh {
             self.translations(),
             self.service_addresses(),
             nodes,
+            previous,
         )
     }
 

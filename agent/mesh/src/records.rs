@@ -187,6 +187,10 @@ impl Records {
         name: RecordName,
         value: Option<&[u8]>,
     ) -> Result<(), RecordError> {
+        let previous_node = match &name {
+            RecordName::Node(node) => self.nodes.remove(node),
+            _ => None,
+        };
         self.remove(&name);
         let Some(value) = value else { return Ok(()) };
         let Some(cluster_id) = self.id else {
@@ -198,10 +202,11 @@ impl Records {
             keyspace: self.keyspace.clone(),
             cluster_id,
         };
-        self.insert(&origin, &name, value).inspect_err(|error| {
-            self.undecoded
-                .insert(name, (value.to_vec(), Some(error.clone())));
-        })
+        self.insert(&origin, &name, value, previous_node)
+            .inspect_err(|error| {
+                self.undecoded
+                    .insert(name, (value.to_vec(), Some(error.clone())));
+            })
     }
 
     /// Sets the ID of the cluster. If it changes, all records are decoded again.
@@ -219,18 +224,24 @@ impl Records {
     }
 
     /// Decodes a store record and adds it to the collection for its kind. Nothing changes on an
-    /// error.
+    /// error. `previous_node` is the record that a node record replaces.
     fn insert(
         &mut self,
         origin: &Origin,
         name: &RecordName,
         value: &[u8],
+        previous_node: Option<NodeRecord>,
     ) -> Result<(), RecordError> {
         match name {
             RecordName::Node(node) => {
-                let record = Node::decode(origin, node, value)?;
-                self.nodes
-                    .insert(node.clone(), NodeRecord::new(origin, record));
+                let mut record = NodeRecord::new(origin, Node::decode(origin, node, value)?);
+                if let Some(previous) = previous_node {
+                    record.reuse_node(previous);
+                }
+
+                // The key shares its string with the node.
+                let key = record.node().map_or(node, |node| &node.name.node).clone();
+                self.nodes.insert(key, record);
             }
             RecordName::Identity(number) => {
                 let identity = Identity::decode(origin, *number, value)?;

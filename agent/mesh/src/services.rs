@@ -683,7 +683,7 @@ impl<'a> Services<'a> {
                 && self
                     .topology
                     .node(node)
-                    .is_some_and(|node| !node.health.is_empty())
+                    .is_some_and(|node| node.health_ips().next().is_some())
         };
         self.quality
             .fault(node)

@@ -1037,17 +1037,14 @@ impl Reconciler {
     /// Returns the addresses to probe, or `None` if `node` shares no IP family with the local node.
     fn probe_target(&self, node: &MeshNode) -> Option<(NodeRef, TargetAddresses)> {
         let network = self.endpoints.network();
-        let usable = |addresses: &[IpAddr]| {
-            addresses
-                .iter()
-                .copied()
-                .find(|address| network.has_family_of(*address))
-        };
+        let is_usable = |address: &IpAddr| network.has_family_of(*address);
+        let health = node.health_ips().find(is_usable)?;
+
         Some((
             node.name.clone(),
             TargetAddresses {
-                health: usable(&node.health)?,
-                router: usable(&node.routers).or_else(|| usable(&node.health))?,
+                health,
+                router: node.routers().find(is_usable).unwrap_or(health),
                 packet_len: self.mesh.encryption().mtu(node),
                 is_cilium: node.is_cilium,
             },

@@ -538,6 +538,7 @@ impl Mesh {
                 self.translations(),
                 self.service_addresses(),
                 nodes,
+                None,
             )
         });
 

@@ -121,8 +121,7 @@ impl Mesh {
             .local_nodes()
             .partition(|node| node.name <= this_node.name);
         let targets = later_nodes.into_iter().chain(earlier_nodes).filter(|node| {
-            node.name != this_node.name
-                && !node.routers.iter().any(|router| self.is_encrypted(*router))
+            node.name != this_node.name && !node.routers().any(|router| self.is_encrypted(router))
         });
 
         // Probe each target node from both the node IP and the pods' gateway IP. If only the first

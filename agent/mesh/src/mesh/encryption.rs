@@ -191,27 +191,21 @@ impl Mesh {
     ) -> EncryptedNode {
         // Choose addresses in an IP family that both nodes have: the local source IP of tunnel
         // packets, and the remote node's IP inside the tunnel (its router address).
-        let first_in_family = |addresses: &[IpAddr], other: IpAddr| {
-            addresses
-                .iter()
-                .copied()
-                .find(|address| address.is_ipv4() == other.is_ipv4())
-        };
         let is_family_shared = |router: &IpAddr| {
-            this_node
-                .is_some_and(|this_node| first_in_family(&this_node.routers, *router).is_some())
+            let own_routers = this_node.into_iter().flat_map(MeshNode::routers);
+            first_in_family(own_routers, *router).is_some()
         };
         let source = if node.has_tunnel_address() {
             self.own_tunnel_address()
         } else {
-            let own_ips: Vec<_> = this_node.into_iter().flat_map(MeshNode::node_ips).collect();
-            first_in_family(&own_ips, node.underlay)
+            let own_ips = this_node.into_iter().flat_map(MeshNode::node_ips);
+            first_in_family(own_ips, node.underlay)
         };
 
         EncryptedNode {
             underlay: node.underlay,
             source,
-            router: node.routers.iter().copied().find(is_family_shared),
+            router: node.routers().find(is_family_shared),
             keys: node.keys,
             endpoints: endpoints.into(),
         }
@@ -314,6 +308,11 @@ impl Mesh {
 fn default_endpoint(topology: &Topology, node: &MeshNode) -> SocketAddr {
     let translation = topology.translation(&node.name.cluster);
     SocketAddr::new(translation.to_real(node.node_ip), WIREGUARD_PORT)
+}
+
+/// Returns the first of `addresses` that has the IP family of `other`.
+fn first_in_family(mut addresses: impl Iterator<Item = IpAddr>, other: IpAddr) -> Option<IpAddr> {
+    addresses.find(|address| address.is_ipv4() == other.is_ipv4())
 }
 
 fn overlaps(node: &MeshNode, range: CidrKey) -> bool {

@@ -233,21 +233,36 @@ impl Mesh {
             return None;
         }
 
-        let mut changes = std::mem::take(self.changes.as_mut()?);
+        let changes = std::mem::take(self.changes.as_mut()?);
+        let mut topology = self.caches.last_topology.take()?;
+        let pass = self.follow_changes(&mut topology, changes, actual);
+
+        // Even a full pass needs the topology, to reuse its nodes.
+        self.caches.last_topology = Some(topology);
+        pass
+    }
+
+    /// Computes the [partial pass](Self::partial_pass) for `changes`, and updates `topology`.
+    fn follow_changes(
+        &mut self,
+        topology: &mut Topology,
+        mut changes: Changes,
+        actual: &MapContents,
+    ) -> Option<Pass> {
         let mut difference = Difference::default();
 
         // Apply node changes first, because all other BPF map entries depend on the nodes. Each
         // step collects the desired and actual values of its entries in `difference`, and may mark
         // further entries as outdated in `changes` for the later steps.
-        let (topology, nodes) = self.follow_topology(&mut changes, actual, &mut difference)?;
+        let nodes = self.follow_topology(topology, &mut changes, actual, &mut difference)?;
 
         if changes.policies || !nodes.is_empty() || !changes.announced.is_empty() {
             let cidrs_before = self.policies.cidr_identities.ranges().collect();
             if changes.policies {
-                self.compute_policies(&topology, &mut changes, actual, &mut difference);
+                self.compute_policies(topology, &mut changes, actual, &mut difference);
             }
             self.compute_cidrs(
-                &topology,
+                topology,
                 &nodes,
                 &cidrs_before,
                 &changes.announced,
@@ -258,11 +273,9 @@ impl Mesh {
         if !changes.policies {
             self.compute_edited_rules(&changes, actual, &mut difference);
         }
-        self.compute_addresses(&topology, &changes, actual, &mut difference)?;
+        self.compute_addresses(topology, &changes, actual, &mut difference)?;
 
-        self.compute_services(&topology, &mut changes, actual, &mut difference);
-
-        self.caches.last_topology = Some(topology);
+        self.compute_services(topology, &mut changes, actual, &mut difference);
 
         // An incremental update cannot tell whether previously reported address conflicts or port
         // mismatches have been resolved. If there are any, note that the list of problems may be

@@ -114,7 +114,9 @@ impl<'a> Ipcache<'a> {
         };
         // A node's tunnel endpoint address is reached directly. All its other addresses are reached
         // through the tunnel, because only tunnel packets carry the sender's identity.
-        let is_listed = move |ip: &IpAddr| node.has_tunnel_address() || node.internal.contains(ip);
+        let is_listed = move |ip: &IpAddr| {
+            node.has_tunnel_address() || node.internal_ips().any(|other| other == *ip)
+        };
         let internal = node.underlay_addresses().filter(is_listed).map(move |ip| {
             if ip == node.underlay {
                 (ip, NodeNumber::NONE)
@@ -283,9 +285,7 @@ pub(crate) fn pod_cidrs(
         identity: unknown_pod.0,
         node: number,
     };
-    node.pod_cidrs
-        .iter()
-        .map(move |cidr| (cidr_key(*cidr), entry))
+    node.pod_cidrs().map(move |cidr| (cidr_key(cidr), entry))
 }
 
 /// The ipcache entry for addresses that are reserved for services.

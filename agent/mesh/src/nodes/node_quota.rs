@@ -22,7 +22,7 @@ pub(crate) struct NodeQuota {
 
 /// Returns the most entries that a node has in any of the maps.
 fn cost(node: &MeshNode) -> usize {
-    node.pod_cidrs.len().max(1)
+    node.pod_cidrs().count().max(1)
 }
 
 impl NodeQuota {

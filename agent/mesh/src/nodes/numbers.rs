@@ -14,11 +14,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use landbridge_bpf_maps::{Address, NodeEntry, NodeNumber};
 
 use crate::names::NodeRef;
+use crate::node_table::{Named, NodeTable};
 use crate::records::MeshNode;
 
 #[derive(Clone, Debug)]
 pub(crate) struct NodeNumbers {
-    used: BTreeMap<NodeRef, NodeNumber>,
+    used: NodeTable<NumberedNode>,
     /// The entries that the `NODES` BPF map held at startup and that no node has reclaimed yet,
     /// each with its index. The map stores no node names, so entries are matched to nodes by
     /// content.
@@ -27,6 +28,18 @@ pub(crate) struct NodeNumbers {
     /// unused.
     gaps: BTreeSet<NodeNumber>,
     end: u32,
+}
+
+#[derive(Clone, Debug)]
+struct NumberedNode {
+    name: NodeRef,
+    number: NodeNumber,
+}
+
+impl Named for NumberedNode {
+    fn name(&self) -> &NodeRef {
+        &self.name
+    }
 }
 
 impl NodeNumbers {
@@ -38,7 +51,7 @@ impl NodeNumbers {
             .last_key_value()
             .map_or(1, |(last, _)| last.0 + 1);
         Self {
-            used: BTreeMap::new(),
+            used: NodeTable::default(),
             gaps: (1..end)
                 .map(NodeNumber)
                 .filter(|number| !startup_entries.contains_key(number))
@@ -82,10 +95,16 @@ impl NodeNumbers {
                     .into_iter()
                     .map(|(_, number)| number),
             );
-            let removed_nodes = self
+
+            let removed_names: Vec<_> = self
                 .used
-                .extract_if(.., |name, _| !current_names.contains(name));
-            self.gaps.extend(removed_nodes.map(|(_, number)| number));
+                .values()
+                .filter(|node| !current_names.contains(&node.name))
+                .map(|node| node.name.clone())
+                .collect();
+            for name in &removed_names {
+                self.release(name);
+            }
         }
         unnumbered_nodes
     }
@@ -100,14 +119,18 @@ impl NodeNumbers {
         let number = self
             .take_found(entry(node))
             .or_else(|| self.take_free(map_len))?;
-        self.used.insert(node.name.clone(), number);
+        self.used.insert(NumberedNode {
+            name: node.name.clone(),
+            number,
+        });
         Some(number)
     }
 
     /// Releases a node's index in the `NODES` map. Within one map update, [add](Self::add) all new
     /// nodes first, so that the index is not reused while other entries still refer to it.
     pub(crate) fn release(&mut self, node: &NodeRef) {
-        self.gaps.extend(self.used.remove(node));
+        self.gaps
+            .extend(self.used.remove(node).map(|node| node.number));
     }
 
     /// Reclaims the index that a node had before the agent restarted, by looking for its `entry` in
@@ -141,7 +164,7 @@ impl NodeNumbers {
     /// Returns a node's index in the `NODES` map, or `None` for this node and for nodes without an
     /// index.
     pub(crate) fn get(&self, node: &NodeRef) -> Option<NodeNumber> {
-        self.used.get(node).copied()
+        self.used.get(node).map(|node| node.number)
     }
 }
 

@@ -21,6 +21,7 @@ use landbridge_kvstore_schema::{
 use crate::Problem;
 use crate::address_ranges::{Blocks, Range, Ranges};
 use crate::names::{AddressOwner, NodeRef};
+use crate::node_table::NodeTable;
 use crate::records::{MeshNode, NodeRecord};
 
 /// The nodes of all clusters, indexed by name and by address. Nodes that have no usable address or
@@ -35,7 +36,7 @@ pub(crate) struct Topology {
     prefers_ipv6: bool,
     /// The translations of the peers that have one.
     translations: BTreeMap<ClusterName, Translation>,
-    nodes: BTreeMap<ClusterName, BTreeMap<ObjectName, Arc<MeshNode>>>,
+    nodes: NodeTable<Arc<MeshNode>>,
     /// Maps each pod CIDR and node IP to the node that owns it.
     ranges: Ranges<Arc<MeshNode>>,
     /// For each cluster, the address blocks with the [endpoint IPs](Topology::endpoint_ips) of its
@@ -61,26 +62,31 @@ impl Topology {
     /// reported if it has no address, or if its addresses belong to an earlier node or to `services`.
     ///
     /// Each item has the node's cluster and name, and the node unless it lacks a usable address.
-    /// With `prefers_ipv6`, tunnels end at an IPv6 address of a node, if it has one.
+    /// With `prefers_ipv6`, tunnels end at an IPv6 address of a node, if it has one. Unchanged nodes
+    /// are shared with the `previous` topology.
     pub(crate) fn new<'a>(
         local: &ClusterName,
         prefers_ipv6: bool,
         translations: BTreeMap<ClusterName, Translation>,
         services: impl Iterator<Item = IpAddr>,
         nodes: impl Iterator<Item = (&'a ClusterName, &'a ObjectName, Option<&'a Arc<MeshNode>>)>,
+        previous: Option<&Self>,
     ) -> Self {
         let mut topology = Self {
             local: local.clone(),
             services: services.map(Range::address).collect(),
             prefers_ipv6,
             translations,
-            nodes: BTreeMap::new(),
+            nodes: NodeTable::default(),
             ranges: Ranges::default(),
             endpoint_blocks: BTreeMap::new(),
             ignored: BTreeSet::new(),
             ignored_claims: Ranges::default(),
             problems: Vec::new(),
         };
+
+        let no_nodes = NodeTable::default();
+        let previous_nodes = previous.map_or(&no_nodes, |previous| &previous.nodes);
 
         let mut ignored_claims = Vec::new();
         for (cluster, node_name, node) in nodes {
@@ -104,7 +110,7 @@ impl Topology {
                     owner,
                 });
             } else {
-                topology.insert(Arc::clone(node));
+                topology.insert(topology.with_tunnel_end(node, previous_nodes));
             }
         }
 
@@ -122,15 +128,16 @@ impl Topology {
         records: &[(&NodeRef, Option<&NodeRecord>)],
     ) -> Option<()> {
         // Remove all changed nodes first, because addresses may have moved between them.
+        let mut previous_nodes = NodeTable::default();
         for (name, _) in records {
             if self.ignored.contains(name) {
                 return None;
             }
-            if self
-                .remove(name)
-                .is_some_and(|node| self.is_contested(&node))
-            {
-                return None;
+            if let Some(node) = self.remove(name) {
+                if self.is_contested(&node) {
+                    return None;
+                }
+                previous_nodes.insert(node);
             }
         }
 
@@ -139,7 +146,7 @@ impl Topology {
             if self.is_contested(node) || self.taken_claim(node).is_some() {
                 return None;
             }
-            self.insert(Arc::clone(node));
+            self.insert(self.with_tunnel_end(node, &previous_nodes));
         }
         Some(())
     }
@@ -177,8 +184,13 @@ impl Topology {
         })
     }
 
-    fn insert(&mut self, mut node: Arc<MeshNode>) {
-        let ipv6 = node.internal.iter().copied().find(IpAddr::is_ipv6);
+    /// Returns `node` with the addresses at which the tunnels of this node reach it.
+    fn with_tunnel_end(
+        &self,
+        node: &Arc<MeshNode>,
+        previous_nodes: &NodeTable<Arc<MeshNode>>,
+    ) -> Arc<MeshNode> {
+        let ipv6 = node.internal_ips().find(IpAddr::is_ipv6);
         let node_ip = match ipv6 {
             Some(ipv6) if self.prefers_ipv6 => ipv6,
             _ => node.node_ip,
@@ -190,12 +202,22 @@ impl Topology {
         };
 
         // Most nodes are used as they were published, and need no copy.
-        if node_ip != node.node_ip || underlay != node.underlay {
-            let copy = Arc::make_mut(&mut node);
-            copy.node_ip = node_ip;
-            copy.underlay = underlay;
+        if node_ip == node.node_ip && underlay == node.underlay {
+            return Arc::clone(node);
         }
 
+        let mut copy = MeshNode::clone(node);
+        copy.node_ip = node_ip;
+        copy.underlay = underlay;
+
+        // Other parts of the agent keep pointing to the previous copy of an unchanged node.
+        match previous_nodes.get(&node.name) {
+            Some(previous) if **previous == copy => Arc::clone(previous),
+            _ => Arc::new(copy),
+        }
+    }
+
+    fn insert(&mut self, node: Arc<MeshNode>) {
         for ip in self.endpoint_ips(&node) {
             let blocks = self.endpoint_blocks.entry(node.name.cluster.clone());
             blocks.or_insert_with(Blocks::new).insert(ip);
@@ -207,14 +229,11 @@ impl Topology {
         for range in largest_first(node.ranges().collect()) {
             self.ranges.insert_if_free(range, Arc::clone(&node));
         }
-        self.nodes
-            .entry(node.name.cluster.clone())
-            .or_default()
-            .insert(node.name.node.clone(), node);
+        self.nodes.insert(node);
     }
 
     fn remove(&mut self, name: &NodeRef) -> Option<Arc<MeshNode>> {
-        let node = self.nodes.get_mut(&name.cluster)?.remove(&name.node)?;
+        let node = self.nodes.remove(name)?;
         // All of the node's address ranges can be removed safely, because none overlaps another
         // node's range.
         for range in node.ranges() {
@@ -286,16 +305,13 @@ impl Topology {
 
     /// Like [`Topology::nodes`], for callers that keep the nodes.
     pub(crate) fn shared_nodes(&self) -> impl Iterator<Item = &Arc<MeshNode>> {
-        let local = self.nodes.get_key_value(&self.local);
-        let others = self
+        let other_nodes = self
             .nodes
-            .iter()
-            .filter(|(cluster, _)| **cluster != self.local);
+            .clusters()
+            .filter(|(cluster, _)| **cluster != self.local)
+            .flat_map(|(_, nodes)| nodes);
 
-        local
-            .into_iter()
-            .chain(others)
-            .flat_map(|(_, nodes)| nodes.values())
+        self.shared_nodes_of(&self.local).iter().chain(other_nodes)
     }
 
     /// Returns the nodes of the local cluster, except for nodes without a usable, unique address.
@@ -308,11 +324,12 @@ impl Topology {
         &self,
         cluster: &ClusterName,
     ) -> impl Iterator<Item = &MeshNode> + use<'_> {
-        self.nodes
-            .get(cluster)
-            .into_iter()
-            .flat_map(BTreeMap::values)
-            .map(Arc::as_ref)
+        self.shared_nodes_of(cluster).iter().map(Arc::as_ref)
+    }
+
+    /// Like [`Topology::nodes_of`], for callers that keep the nodes.
+    pub(crate) fn shared_nodes_of(&self, cluster: &ClusterName) -> &[Arc<MeshNode>] {
+        self.nodes.of_cluster(cluster)
     }
 
     pub(crate) fn node(&self, name: &NodeRef) -> Option<&MeshNode> {
@@ -321,7 +338,7 @@ impl Topology {
 
     /// Like [`Topology::node`], for callers that keep the node.
     pub(crate) fn shared_node(&self, name: &NodeRef) -> Option<&Arc<MeshNode>> {
-        self.nodes.get(&name.cluster)?.get(&name.node)
+        self.nodes.get(name)
     }
 
     /// Returns the nodes with an address or a pod CIDR in `range`. A node appears once per match.

@@ -10,6 +10,7 @@ use landbridge_kvstore_schema::{
 
 use crate::address_ranges::Range;
 use crate::names::NodeRef;
+use crate::node_table::Named;
 
 /// The offset of a node's router address in its pod CIDR.
 const ROUTER_OFFSET: u128 = 1;
@@ -18,8 +19,8 @@ const HEALTH_OFFSET: u128 = 2;
 
 /// A node of any cluster in the mesh, with the addresses and keys needed to reach it and its pods.
 ///
-/// Every agent keeps one for each node of the mesh, so the lists have no spare capacity, and the
-/// parts of the agent share one copy.
+/// Every agent keeps one for each node of the mesh, so the type is compact, and the parts of the
+/// agent share one copy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MeshNode {
     pub name: NodeRef,
@@ -31,14 +32,7 @@ pub struct MeshNode {
     /// Where tunnels to the node end. This is `node_ip`, unless the node's cluster is reached at
     /// [tunnel addresses](landbridge_kvstore_schema::tunnel_address).
     pub underlay: IpAddr,
-    /// The node's addresses of the Kubernetes type `InternalIP`.
-    pub internal: Box<[IpAddr]>,
-    pub pod_cidrs: Box<[IpPrefix]>,
-    /// The gateway addresses of the node's pods, one for each IP family with a pod CIDR.
-    pub routers: Box<[IpAddr]>,
-    /// Addresses that answer health probes, one for each IP family with a pod CIDR. IPv4 comes first. Without any pod CIDR,
-    /// these are internal addresses.
-    pub health: Box<[IpAddr]>,
+    addresses: Box<[TaggedAddress]>,
     /// Whether the node appears to run Cilium, which allocates arbitrary router and health
     /// addresses. Landbridge uses fixed offsets in the pod CIDR.
     pub is_cilium: bool,
@@ -50,9 +44,27 @@ pub struct MeshNode {
     pub is_border: bool,
 }
 
+/// An address or a pod CIDR of a node, with its purpose. All share one list, because most nodes have
+/// only one internal IP and one pod CIDR.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum TaggedAddress {
+    Internal(IpAddr),
+    PodCidr(IpPrefix),
+    /// A router address of a Cilium node. Other nodes have theirs at [`ROUTER_OFFSET`].
+    CiliumRouter(IpAddr),
+    /// An address at which the node is probed instead of the address at [`HEALTH_OFFSET`].
+    Health(IpAddr),
+}
+
+impl Named for MeshNode {
+    fn name(&self) -> &NodeRef {
+        &self.name
+    }
+}
+
 impl MeshNode {
     /// Builds a node from its store record. Returns `None` if the node has no usable address.
-    pub(crate) fn new(cluster: &ClusterName, cluster_id: ClusterId, node: &Node) -> Option<Self> {
+    pub fn new(cluster: &ClusterName, cluster_id: ClusterId, node: &Node) -> Option<Self> {
         let ips_of_type = |address_type: AddressType| {
             node.addresses
                 .iter()
@@ -82,15 +94,18 @@ impl MeshNode {
         let is_cilium = routers != fixed_addresses(ROUTER_OFFSET)
             || health_in_pod_cidrs != fixed_addresses(HEALTH_OFFSET);
 
+        let mut addresses = Vec::new();
+        addresses.extend(internal.iter().copied().map(TaggedAddress::Internal));
+        addresses.extend(pod_cidrs.iter().copied().map(TaggedAddress::PodCidr));
         if pod_cidrs.is_empty() {
             // A node without pod CIDRs uses another CNI, so probe it at an internal node IP.
             health.retain(|ip| internal.contains(ip));
+            addresses.extend(health.into_iter().map(TaggedAddress::Health));
         } else if is_cilium {
             // Cilium's health endpoint stops with its agent, although pods keep running. Probe the
             // router address instead, where the kernel answers.
-            health.clone_from(&routers);
-        } else {
-            health = health_in_pod_cidrs;
+            addresses.extend(routers.iter().copied().map(TaggedAddress::CiliumRouter));
+            addresses.extend(routers.into_iter().map(TaggedAddress::Health));
         }
 
         Some(Self {
@@ -101,14 +116,59 @@ impl MeshNode {
             cluster_id,
             node_ip,
             underlay: node_ip,
-            routers: routers[..].into(),
-            health: health[..].into(),
+            addresses: addresses[..].into(),
             is_cilium,
-            internal: internal[..].into(),
-            pod_cidrs: pod_cidrs[..].into(),
             keys: node.wireguard_keys(),
             endpoints: node.wireguard_endpoints().collect(),
             is_border: node.is_border(),
+        })
+    }
+
+    /// Returns the node's addresses of the Kubernetes type `InternalIP`.
+    pub fn internal_ips(&self) -> impl Iterator<Item = IpAddr> {
+        self.addresses.iter().filter_map(|address| match address {
+            TaggedAddress::Internal(ip) => Some(*ip),
+            _ => None,
+        })
+    }
+
+    pub fn pod_cidrs(&self) -> impl Iterator<Item = IpPrefix> {
+        self.addresses.iter().filter_map(|address| match address {
+            TaggedAddress::PodCidr(cidr) => Some(*cidr),
+            _ => None,
+        })
+    }
+
+    /// Returns the gateway addresses of the node's pods, one for each IP family with a pod CIDR.
+    /// IPv4 comes first.
+    pub fn routers(&self) -> impl Iterator<Item = IpAddr> {
+        let declared = self.addresses.iter().filter_map(|address| match address {
+            TaggedAddress::CiliumRouter(ip) => Some(*ip),
+            _ => None,
+        });
+        declared.chain(self.fixed_addresses(ROUTER_OFFSET))
+    }
+
+    /// Returns the addresses that answer health probes, one for each IP family with a pod CIDR. IPv4
+    /// comes first. Without any pod CIDR, these are internal addresses.
+    pub fn health_ips(&self) -> impl Iterator<Item = IpAddr> {
+        let declared = self.addresses.iter().filter_map(|address| match address {
+            TaggedAddress::Health(ip) => Some(*ip),
+            _ => None,
+        });
+        declared.chain(self.fixed_addresses(HEALTH_OFFSET))
+    }
+
+    /// Returns the address at `offset` in the first pod CIDR of each IP family, IPv4 first. A Cilium
+    /// node has no such addresses.
+    fn fixed_addresses(&self, offset: u128) -> impl Iterator<Item = IpAddr> {
+        [true, false].into_iter().filter_map(move |is_ipv4| {
+            if self.is_cilium {
+                return None;
+            }
+
+            let has_family = |cidr: &IpPrefix| cidr.network().is_ipv4() == is_ipv4;
+            Range::prefix(self.pod_cidrs().find(has_family)?).nth(offset)
         })
     }
 
@@ -119,26 +179,26 @@ impl MeshNode {
             record.addresses.push(NodeAddress { address_type, ip });
         };
 
-        for ip in &self.internal {
-            add_address(AddressType::InternalIp, *ip);
+        for ip in self.internal_ips() {
+            add_address(AddressType::InternalIp, ip);
         }
-        if self.internal.is_empty() {
+        if self.internal_ips().next().is_none() {
             add_address(AddressType::ExternalIp, self.node_ip);
         }
-        for ip in &self.routers {
-            add_address(AddressType::CiliumInternalIp, *ip);
+        for ip in self.routers() {
+            add_address(AddressType::CiliumInternalIp, ip);
         }
 
-        for cidr in &self.pod_cidrs {
+        for cidr in self.pod_cidrs() {
             match cidr {
-                IpPrefix::V4(cidr) => record.ipv4_pod_cidrs.push(*cidr),
-                IpPrefix::V6(cidr) => record.ipv6_pod_cidrs.push(*cidr),
+                IpPrefix::V4(cidr) => record.ipv4_pod_cidrs.push(cidr),
+                IpPrefix::V6(cidr) => record.ipv6_pod_cidrs.push(cidr),
             }
         }
-        for ip in &self.health {
+        for ip in self.health_ips() {
             match ip {
-                IpAddr::V4(ip) => record.ipv4_health = Some(*ip),
-                IpAddr::V6(ip) => record.ipv6_health = Some(*ip),
+                IpAddr::V4(ip) => record.ipv4_health = Some(ip),
+                IpAddr::V6(ip) => record.ipv6_health = Some(ip),
             }
         }
 
@@ -154,20 +214,19 @@ impl MeshNode {
 
     /// Returns the node's own addresses in the pod network: its router and health addresses.
     pub(crate) fn overlay_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let health: &[IpAddr] = if self.is_cilium { &[] } else { &self.health };
-        self.routers.iter().chain(health).copied()
+        let health_ips = (!self.is_cilium).then(|| self.health_ips());
+        self.routers().chain(health_ips.into_iter().flatten())
     }
 
     /// Returns each router address of the node, paired with the node IP of the same IP family.
     ///
     /// The node sends tunneled packets from the router address, but policies match the node IP.
     pub(crate) fn routers_with_own_address(&self) -> impl Iterator<Item = (IpAddr, IpAddr)> {
-        self.routers.iter().map(|router| {
+        self.routers().map(|router| {
             let node_ip = self
-                .internal
-                .iter()
+                .internal_ips()
                 .find(|node_ip| node_ip.is_ipv4() == router.is_ipv4());
-            (*router, node_ip.copied().unwrap_or(self.node_ip))
+            (router, node_ip.unwrap_or(self.node_ip))
         })
     }
 
@@ -179,8 +238,9 @@ impl MeshNode {
 
     /// Returns the node's internal addresses, and its main address if that is an external one.
     pub(crate) fn node_ips(&self) -> impl Iterator<Item = IpAddr> {
-        let external = Some(self.node_ip).filter(|node_ip| !self.internal.contains(node_ip));
-        self.internal.iter().copied().chain(external)
+        let is_external = self.internal_ips().all(|ip| ip != self.node_ip);
+        self.internal_ips()
+            .chain(is_external.then_some(self.node_ip))
     }
 
     /// Returns the node IPs, and the tunnel address if it is in use.
@@ -192,7 +252,7 @@ impl MeshNode {
     /// Returns the destinations for which other nodes need a route into the tunnel: the pod CIDRs,
     /// and the node IPs if they are aliases.
     pub fn tunneled_prefixes(&self) -> Vec<IpPrefix> {
-        let mut prefixes = self.pod_cidrs.to_vec();
+        let mut prefixes: Vec<_> = self.pod_cidrs().collect();
         if self.has_tunnel_address() {
             prefixes.extend(self.node_ips().map(IpPrefix::host));
         }
@@ -214,7 +274,7 @@ impl MeshNode {
 
     /// Returns the addresses that the node claims as its own: its pod CIDRs and its node IPs.
     pub(crate) fn claims(&self) -> impl Iterator<Item = IpOrPrefix> {
-        let cidrs = self.pod_cidrs.iter().copied().map(IpOrPrefix::prefix);
+        let cidrs = self.pod_cidrs().map(IpOrPrefix::prefix);
         cidrs.chain(self.underlay_addresses().map(IpOrPrefix::address))
     }
 }
@@ -269,6 +329,14 @@ impl NodeRecord {
         Self {
             node: node.map(Arc::new),
             original: (!is_of_peer).then(|| Box::new(record)),
+        }
+    }
+
+    /// Takes over the node of the `previous` version of the record if the node is unchanged. Other
+    /// parts of the agent still point to that node, so a new copy would double its memory.
+    pub(crate) fn reuse_node(&mut self, previous: Self) {
+        if self.node == previous.node {
+            self.node = previous.node;
         }
     }
 

@@ -78,9 +78,8 @@ impl Services<'_> {
                     && translation.aliases.is_empty()
                     && !node.has(*address)
                     && node
-                        .routers
-                        .iter()
-                        .any(|router| first_half(*router) == first_half(*address))
+                        .routers()
+                        .any(|router| first_half(router) == first_half(*address))
             })
         };
         DsrBackends {

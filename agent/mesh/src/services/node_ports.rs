@@ -49,13 +49,9 @@ pub(crate) fn node_marks<'a>(
 
     let addresses = nodes
         .filter(|node| node.name.cluster == *cluster)
-        .flat_map(|node| &node.internal);
-    let node_ip_marks = addresses.map(|ip| {
-        (
-            ServiceKey::node_address((*ip).into()),
-            ServiceSpec::default(),
-        )
-    });
+        .flat_map(MeshNode::internal_ips);
+    let node_ip_marks =
+        addresses.map(|ip| (ServiceKey::node_address(ip.into()), ServiceSpec::default()));
 
     let settings = ServiceSettings {
         is_for_this_node: true,
@@ -75,30 +71,23 @@ pub(crate) fn node_marks<'a>(
 
 #[cfg(test)]
 mod tests {
-    use landbridge_kvstore_schema::{ClusterId, MaxClusters, ObjectName};
+    use landbridge_kvstore_schema::{AddressType, ClusterId, MaxClusters, Node, NodeAddress};
 
     use super::*;
-    use crate::NodeRef;
 
     fn node(cluster: &str, last: u8) -> MeshNode {
-        let underlay = IpAddr::V4(Ipv4Addr::new(172, 30, 1, last));
-        MeshNode {
-            keys: None,
-            endpoints: Box::default(),
-            is_border: false,
-            name: NodeRef {
-                cluster: cluster.parse().unwrap(),
-                node: ObjectName::new("one").unwrap(),
-            },
-            cluster_id: ClusterId::new(1, MaxClusters::default()).unwrap(),
-            node_ip: underlay,
-            underlay,
-            internal: Box::new([underlay, IpAddr::V6("fd30:1::1".parse().unwrap())]),
-            pod_cidrs: Box::default(),
-            routers: Box::default(),
-            health: Box::default(),
-            is_cilium: false,
-        }
+        let ips = [[172, 30, 1, last].into(), "fd30:1::1".parse().unwrap()];
+        let addresses = ips.map(|ip| NodeAddress {
+            address_type: AddressType::InternalIp,
+            ip,
+        });
+        let record = Node {
+            addresses: addresses.into(),
+            ..Node::new("one".parse().unwrap())
+        };
+
+        let cluster_id = ClusterId::new(1, MaxClusters::default()).unwrap();
+        MeshNode::new(&cluster.parse().unwrap(), cluster_id, &record).unwrap()
     }
 
     #[test]
@@ -118,9 +107,8 @@ mod tests {
         );
         services.insert(cluster_ip.as_node_port(), ServiceSpec::default());
         let expected = nodes[0]
-            .internal
-            .iter()
-            .map(|ip| ServiceKey::node_address((*ip).into()));
+            .internal_ips()
+            .map(|ip| ServiceKey::node_address(ip.into()));
         let found = node_marks(cluster, nodes.iter(), &[], &services);
         assert!(found.keys().copied().eq(expected), "{found:?}");
         assert_eq!(

@@ -217,17 +217,9 @@ fn router_and_health_addresses_must_be_in_the_pod_cidr() {
             .iter()
             .find(|found| found.name == node_ref("b", "b9"))
             .unwrap();
-        let MeshNode {
-            underlay,
-            routers,
-            health,
-            ..
-        } = &**found;
-        assert_eq!(*underlay, ip("172.30.2.9"));
-        assert_eq!(
-            (&routers[..], &health[..]),
-            (&[ip(expected.0)][..], &[ip(expected.1)][..])
-        );
+        assert_eq!(found.underlay, ip("172.30.2.9"));
+        assert_eq!(Vec::from_iter(found.routers()), [ip(expected.0)]);
+        assert_eq!(Vec::from_iter(found.health_ips()), [ip(expected.1)]);
     }
 }
 

@@ -162,8 +162,7 @@ fn through_overlay(
 mod tests {
     use std::collections::BTreeSet;
 
-    use landbridge_agent_mesh::NodeRef;
-    use landbridge_kvstore_schema::{ClusterId, ClusterName, MaxClusters, ObjectName};
+    use landbridge_kvstore_schema::{AddressType, ClusterId, MaxClusters, Node, NodeAddress};
 
     use super::*;
     use crate::host::pod_cidr::tests::cidr;
@@ -181,26 +180,18 @@ mod tests {
     }
 
     fn remote_node() -> MeshNode {
-        MeshNode {
-            keys: None,
-            endpoints: Box::default(),
-            is_border: false,
-            name: NodeRef {
-                cluster: ClusterName::new("a").unwrap(),
-                node: ObjectName::new("a2").unwrap(),
-            },
-            cluster_id: ClusterId::new(1, MaxClusters::Of255).unwrap(),
-            node_ip: [172, 30, 1, 2].into(),
-            underlay: [172, 30, 1, 2].into(),
-            internal: Box::default(),
-            pod_cidrs: Box::new([
-                "10.1.2.0/24".parse().unwrap(),
-                "fd10:1:2::/64".parse().unwrap(),
-            ]),
-            routers: Box::default(),
-            health: Box::default(),
-            is_cilium: false,
-        }
+        let record = Node {
+            addresses: vec![NodeAddress {
+                address_type: AddressType::InternalIp,
+                ip: [172, 30, 1, 2].into(),
+            }],
+            ipv4_pod_cidrs: vec!["10.1.2.0/24".parse().unwrap()],
+            ipv6_pod_cidrs: vec!["fd10:1:2::/64".parse().unwrap()],
+            ..Node::new("a2".parse().unwrap())
+        };
+
+        let cluster_id = ClusterId::new(1, MaxClusters::Of255).unwrap();
+        MeshNode::new(&"a".parse().unwrap(), cluster_id, &record).unwrap()
     }
 
     fn shown(routes: &RouteTable) -> Vec<String> {

@@ -380,7 +380,7 @@ impl Mesh {
 
         // An address in this node's pod CIDRs belonged to a pod that has terminated. Its policies
         // can still be evaluated if the labels of its identity are known.
-        let is_local_address = node?.pod_cidrs.iter().any(|cidr| cidr.contains(address));
+        let is_local_address = node?.pod_cidrs().any(|cidr| cidr.contains(address));
         if !is_local_address || self.identity_labels(identity).is_none() {
             return None;
         }

@@ -153,9 +153,7 @@ impl Mesh {
 
 /// Returns the CIDR keys under which the BPF maps may hold entries for a node.
 fn keys_of(node: &MeshNode) -> impl Iterator<Item = CidrKey> {
-    node.pod_cidrs
-        .iter()
-        .copied()
-        .chain(node.routers.iter().copied().map(IpPrefix::host))
+    node.pod_cidrs()
+        .chain(node.routers().map(IpPrefix::host))
         .map(cidr_key)
 }

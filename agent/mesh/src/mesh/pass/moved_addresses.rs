@@ -20,18 +20,18 @@ use crate::{MapContents, Mesh, MeshNode};
 const MIN_ADDRESS_LIMIT: usize = 512;
 
 impl Mesh {
-    /// Applies changed nodes and cluster IPs to the cached topology, and returns the topology and
-    /// the changed nodes. The nodes' map entries are added to `difference`, and the affected pod
-    /// addresses and services are marked in `changes`.
+    /// Applies changed nodes and cluster IPs to `topology`, and returns the changed nodes. The
+    /// nodes' map entries are added to `difference`, and the affected pod addresses and services are
+    /// marked in `changes`.
     ///
     /// Returns `None` if a full recomputation is needed instead.
     pub(super) fn follow_topology(
         &mut self,
+        topology: &mut Topology,
         changes: &mut Changes,
         actual: &MapContents,
         difference: &mut Difference,
-    ) -> Option<(Topology, Vec<NodeChange>)> {
-        let mut topology = self.caches.last_topology.take()?;
+    ) -> Option<Vec<NodeChange>> {
         let mut nodes = Vec::new();
         let mut cidrs = self.changed_cluster_ips(changes);
 
@@ -42,7 +42,7 @@ impl Mesh {
                 return None;
             }
 
-            nodes = self.update_topology(&mut topology, changes, &cidrs);
+            nodes = self.update_topology(topology, changes, &cidrs);
             if !nodes.is_empty() {
                 self.compute_nodes(&nodes, actual, difference)?;
                 cidrs.extend(self.mark_node_changes(&nodes, changes));
@@ -55,7 +55,7 @@ impl Mesh {
         if !changes.moved.is_empty() {
             self.add_services_with_moved_backends(changes);
         }
-        Some((topology, nodes))
+        Some(nodes)
     }
 
     /// Marks the pod addresses in `cidrs` for recomputation. Returns `None` if so many addresses are
@@ -115,7 +115,7 @@ impl Mesh {
         if !is_updated_in_place {
             // An address conflict may affect other nodes too. Rebuild the topology and compare all
             // nodes.
-            let old_topology = std::mem::replace(topology, self.topology());
+            let old_topology = std::mem::replace(topology, self.topology_after(Some(topology)));
             for node in old_topology.nodes().chain(topology.nodes()) {
                 old_nodes
                     .entry(node.name.clone())
@@ -236,7 +236,7 @@ impl Mesh {
 
         // A node that was refused earlier may fit now, or may be gone.
         let cidr_count =
-            |node: &Option<Arc<MeshNode>>| node.as_ref().map(|node| node.pod_cidrs.len());
+            |node: &Option<Arc<MeshNode>>| node.as_ref().map(|node| node.pod_cidrs().count());
         let frees_entries =
             |change: &NodeChange| cidr_count(&change.after) < cidr_count(&change.before);
         self.has_old_problems |= quota.has_refused() && nodes.iter().any(frees_entries);
@@ -278,7 +278,7 @@ impl Mesh {
             changes
                 .addresses
                 .extend(node.underlay_addresses().chain(node.overlay_addresses()));
-            cidrs.extend(&node.pod_cidrs);
+            cidrs.extend(node.pod_cidrs());
             cidrs.extend(node.underlay_addresses().map(IpPrefix::host));
         }
 

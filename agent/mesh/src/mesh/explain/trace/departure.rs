@@ -297,7 +297,7 @@ impl Mesh {
     /// Returns the source IP that a pod or this node uses to reach `to`, or `None` if the sender has
     /// no address in that IP family.
     fn source_address(&self, sender: &Sender, to: IpAddr, route: Option<Route>) -> Option<IpAddr> {
-        let is_same_family = |address: &&IpAddr| address.is_ipv4() == to.is_ipv4();
+        let is_same_family = |address: &IpAddr| address.is_ipv4() == to.is_ipv4();
         match sender {
             Sender::Pod(pod) => {
                 let pod_endpoints = self
@@ -306,19 +306,17 @@ impl Mesh {
                     .iter()
                     .filter(|(_, endpoint)| endpoint.pod == *pod);
                 pod_endpoints
-                    .map(|(address, _)| address)
+                    .map(|(address, _)| *address)
                     .find(is_same_family)
-                    .copied()
             }
             Sender::Node => {
                 let node = self.this_node()?;
                 let is_to_pod = !matches!(route, Some(Route::Outside) | None);
-                let node_ips = if is_to_pod && !node.routers.is_empty() {
-                    &node.routers
+                if is_to_pod && node.routers().next().is_some() {
+                    node.routers().find(is_same_family)
                 } else {
-                    &node.internal
-                };
-                node_ips.iter().find(is_same_family).copied()
+                    node.internal_ips().find(is_same_family)
+                }
             }
         }
     }

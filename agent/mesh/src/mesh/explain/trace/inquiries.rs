@@ -59,9 +59,8 @@ impl Mesh {
     ) -> Option<IpAddr> {
         let backend = Address::from(inquiry.backend.ip());
         let router_of = |node: &NodeRef| {
-            let routers = &topology.node(node)?.routers;
-            let has_family = |router: &&IpAddr| router.is_ipv4() == backend.is_ipv4();
-            routers.iter().find(has_family).copied()
+            let mut routers = topology.node(node)?.routers();
+            routers.find(|router| router.is_ipv4() == backend.is_ipv4())
         };
 
         match (inquiry.client, asker) {
