@@ -652,7 +652,8 @@ impl Encryptor {
             self.peers.nodes_in_use().map(Iterator::collect);
 
         let mut nodes = BTreeMap::new();
-        for (name, node) in plan.required() {
+        for node in plan.required() {
+            let name = &node.node.name;
             let is_sampled = plan.sampling.applies_to(&name.cluster, &self.this.cluster);
             if is_sampled && !nodes_in_use.as_ref()?.contains(name) {
                 continue;

@@ -15,8 +15,9 @@ mod rotation;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::ops::Deref;
+use std::sync::Arc;
 
-use imbl::OrdMap;
 use landbridge_bpf_maps::CidrKey;
 use landbridge_kvstore_schema::{
     ClusterEncryption, ClusterName, EncryptionMode, Forwarding, IpPrefix, NodeKeys, ProbeSampling,
@@ -24,11 +25,12 @@ use landbridge_kvstore_schema::{
 };
 
 pub use self::peers::{
-    DevicePeer, KEEPALIVE_SECONDS, NextAttempt, PeerChange, PeerInputs, PeerListing, Peers,
+    DevicePeer, KEEPALIVE_SECONDS, NextAttempt, PeerChange, PeerInputs, PeerListing, PeerSettings,
+    Peers,
 };
 pub use self::rotation::{Rotation, RotationStep};
 use crate::address_ranges::cidr_key;
-use crate::{FORWARDING_OVERHEAD, ForwardingPlan, MeshNode, NodeRef};
+use crate::{FORWARDING_OVERHEAD, ForwardingPlan, MeshNode, Named, NodeRef, NodeTable};
 
 const _: () = assert!(WIREGUARD_PORT == landbridge_bpf_maps::WIREGUARD_PORT);
 
@@ -89,15 +91,13 @@ pub struct EncryptionPlan {
     pub forwarding: Option<ForwardingPlan>,
 }
 
-/// The WireGuard peers by name. Comparing a map with an edited copy takes time in proportion to
-/// their difference.
-pub type EncryptedNodes = OrdMap<NodeRef, EncryptedNode>;
+/// The WireGuard peers by name.
+pub type EncryptedNodes = NodeTable<EncryptedNode>;
 
 /// A remote node that is a WireGuard peer of this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EncryptedNode {
-    /// The remote node's tunnel address, which is the only address it may use inside WireGuard.
-    pub underlay: IpAddr,
+    pub node: Arc<MeshNode>,
     /// The source IP of tunnel packets to the remote node, or `None` if the local node has no
     /// address in the remote node's IP family.
     pub source: Option<IpAddr>,
@@ -105,12 +105,57 @@ pub struct EncryptedNode {
     /// key. `None` if the node has no such address, in which case health probes cannot reach it
     /// either.
     pub router: Option<IpAddr>,
-    pub keys: Option<NodeKeys>,
     /// The node's possible WireGuard endpoints, in the order in which to try them. Never empty.
-    pub endpoints: Box<[SocketAddr]>,
+    pub endpoints: PeerEndpoints,
+}
+
+/// A list of UDP endpoints. Most nodes have only one endpoint, which needs no allocation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PeerEndpoints(EndpointList);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum EndpointList {
+    One(SocketAddr),
+    Other(Box<[SocketAddr]>),
+}
+
+impl From<&[SocketAddr]> for PeerEndpoints {
+    fn from(endpoints: &[SocketAddr]) -> Self {
+        Self(match endpoints {
+            [endpoint] => EndpointList::One(*endpoint),
+            _ => EndpointList::Other(endpoints.into()),
+        })
+    }
+}
+
+impl Deref for PeerEndpoints {
+    type Target = [SocketAddr];
+
+    fn deref(&self) -> &[SocketAddr] {
+        match &self.0 {
+            EndpointList::One(endpoint) => std::slice::from_ref(endpoint),
+            EndpointList::Other(endpoints) => endpoints,
+        }
+    }
+}
+
+impl Named for EncryptedNode {
+    fn name(&self) -> &NodeRef {
+        &self.node.name
+    }
 }
 
 impl EncryptedNode {
+    /// Returns the node's tunnel address, which is the only address it may use inside WireGuard.
+    pub fn underlay(&self) -> IpAddr {
+        self.node.underlay
+    }
+
+    /// Returns the public keys that the node has published.
+    pub fn keys(&self) -> Option<NodeKeys> {
+        self.node.keys
+    }
+
     /// Returns the only endpoint of a node that is reached through the local forwarder.
     fn forwarder_endpoint(&self) -> Option<SocketAddr> {
         let first = self.endpoints.first().copied();
@@ -124,9 +169,9 @@ impl EncryptionPlan {
     pub fn without_tunnel_addresses(&self) -> Self {
         let mut plan = self.clone();
         if let Some(own_address) = plan.tunnel_address.take() {
-            for (name, node) in &self.nodes {
+            for node in self.nodes.values() {
                 if node.source == Some(own_address) {
-                    plan.nodes.remove(name);
+                    plan.nodes.remove(node.name());
                 }
             }
         }
@@ -139,8 +184,10 @@ impl EncryptionPlan {
     }
 
     /// Returns the nodes to which all traffic must be encrypted.
-    pub fn required(&self) -> impl Iterator<Item = (&NodeRef, &EncryptedNode)> {
-        self.nodes.iter().filter(|(name, _)| self.is_required(name))
+    pub fn required(&self) -> impl Iterator<Item = &EncryptedNode> {
+        self.nodes
+            .values()
+            .filter(|node| self.is_required(node.name()))
     }
 }
 

@@ -39,6 +39,7 @@ mod prefilter;
 
 mod nodes;
 
+mod node_lookup;
 mod problem;
 
 mod maps;
@@ -54,7 +55,8 @@ pub use announcement::address_claims::{AddressClaims, ClaimAction, ClaimKind, Ma
 pub use announcement::announcing_node::Announcements;
 pub use encryption::{
     DevicePeer, EncryptedNode, EncryptedNodes, Encryption, EncryptionPlan, KEEPALIVE_SECONDS,
-    NextAttempt, PeerChange, PeerInputs, PeerListing, Peers, Rotation, RotationStep, wireguard_mtu,
+    NextAttempt, PeerChange, PeerEndpoints, PeerInputs, PeerListing, PeerSettings, Peers, Rotation,
+    RotationStep, wireguard_mtu,
 };
 pub use forwarding::{
     ClusterRoutes, FORWARDING_OVERHEAD, ForwardedCluster, ForwardedNode, ForwardedRoutes,

@@ -7,8 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use imbl::ordmap::DiffItem;
-use landbridge_agent_mesh::{EncryptedNode, EncryptedNodes, EncryptionPlan, NodeRef};
+use landbridge_agent_mesh::{EncryptedNode, EncryptedNodes, EncryptionPlan, Named};
 use landbridge_kvstore_schema::{ClusterName, EncryptionMode, IpPrefix};
 
 use crate::host::netlink::{Netlink, NetlinkError};
@@ -163,7 +162,7 @@ impl Table {
         route_to: impl Fn(&EncryptedNode) -> Option<Route>,
     ) {
         if self.clusters != plan.clusters {
-            self.replace_nodes(&EncryptedNodes::new(), &route_to);
+            self.replace_nodes(&EncryptedNodes::default(), &route_to);
             self.clusters.clone_from(&plan.clusters);
         }
         self.replace_nodes(&plan.nodes, &route_to);
@@ -175,24 +174,18 @@ impl Table {
         route_to: impl Fn(&EncryptedNode) -> Option<Route>,
     ) {
         let previous_nodes = std::mem::replace(&mut self.nodes, nodes.clone());
-        let route_of = |name: &NodeRef, node: &EncryptedNode| {
-            if self.clusters.get(&name.cluster) != Some(&EncryptionMode::On) {
+        let route_of = |node: &EncryptedNode| {
+            if self.clusters.get(&node.name().cluster) != Some(&EncryptionMode::On) {
                 return None;
             }
-            Some((IpPrefix::host(node.underlay), route_to(node)?))
+            Some((IpPrefix::host(node.underlay()), route_to(node)?))
         };
 
         let mut old_routes = Vec::new();
         let mut new_routes = Vec::new();
-        for item in previous_nodes.diff(nodes) {
-            match item {
-                DiffItem::Add(name, new) => new_routes.extend(route_of(name, new)),
-                DiffItem::Remove(name, old) => old_routes.extend(route_of(name, old)),
-                DiffItem::Update { old, new } => {
-                    old_routes.extend(route_of(old.0, old.1));
-                    new_routes.extend(route_of(new.0, new.1));
-                }
-            }
+        for change in previous_nodes.changes_to(nodes) {
+            old_routes.extend(change.old.and_then(route_of));
+            new_routes.extend(change.new.and_then(route_of));
         }
 
         // Add the new routes last, because an address may have moved from one node to another.
@@ -279,7 +272,10 @@ pub(super) async fn remove_all(netlink: &Netlink) -> Result<(), NetlinkError> {
 #[cfg(test)]
 mod tests {
     use std::net::{IpAddr, Ipv6Addr};
+    use std::sync::Arc;
 
+    use landbridge_agent_mesh::MeshNode;
+    use landbridge_kvstore_schema::{AddressType, ClusterId, MaxClusters, Node, NodeAddress};
     use proptest::collection::vec;
     use proptest::prelude::*;
     use proptest::sample::{select, subsequence};
@@ -319,18 +315,22 @@ mod tests {
             }
 
             for (number, (underlay, source)) in addresses.into_iter().zip(sources).enumerate() {
-                let name = NodeRef {
-                    cluster: CLUSTERS[number % 2].parse().unwrap(),
-                    node: format!("n{number}").parse().unwrap(),
+                let record = Node {
+                    addresses: vec![NodeAddress {
+                        address_type: AddressType::InternalIp,
+                        ip: underlay,
+                    }],
+                    ..Node::new(format!("n{number}").parse().unwrap())
                 };
-                let node = EncryptedNode {
-                    underlay,
+                let cluster = CLUSTERS[number % 2].parse().unwrap();
+                let cluster_id = ClusterId::new(1, MaxClusters::Of255).unwrap();
+
+                plan.nodes.insert(EncryptedNode {
+                    node: Arc::new(MeshNode::new(&cluster, cluster_id, &record).unwrap()),
                     source,
                     router: None,
-                    keys: None,
-                    endpoints: Box::default(),
-                };
-                plan.nodes.insert(name, node);
+                    endpoints: [].as_slice().into(),
+                });
             }
             plan
         })
@@ -353,7 +353,7 @@ mod tests {
 
                 let desired: RouteTable = plan
                     .required()
-                    .filter_map(|(_, node)| Some((IpPrefix::host(node.underlay), route_to(node)?)))
+                    .filter_map(|node| Some((IpPrefix::host(node.underlay()), route_to(node)?)))
                     .collect();
                 let mut expected = routes::plan(&desired, &kernel, |_, _| true);
                 expected.sort_by_key(|change| change.route().0);

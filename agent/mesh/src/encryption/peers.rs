@@ -25,15 +25,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use imbl::ordmap::DiffItem;
 use landbridge_kvstore_schema::{ClusterName, EncryptedPaths, NodeKeys, PublicKey};
 
 use self::device_copy::{DeviceCopy, Findings};
-pub use self::device_copy::{DevicePeer, PeerChange, PeerListing};
+pub use self::device_copy::{DevicePeer, PeerChange, PeerListing, PeerSettings};
 use self::key_owners::{Evidence, KeyOwners};
 use self::session::{FAST_ATTEMPTS, PeerSetup, Purpose, Reconciliation, Session};
 use super::{EncryptedNode, EncryptedNodes, EncryptionPlan};
-use crate::{ForwardedRoutes, NodeRef, Reachability};
+use crate::{EntryChange, ForwardedRoutes, Named, NodeRef, Reachability};
 
 /// The keepalive interval that keeps NAT mappings open. The value comes from the WireGuard
 /// documentation.
@@ -210,7 +209,7 @@ impl Peers {
             self.take_over_kept_clusters(now, inputs);
         }
         let switched_clusters = self.sessions.update_kept_clusters(now, inputs);
-        scope.extend(nodes_of(&self.nodes, &switched_clusters).cloned());
+        scope.extend(nodes_of(&self.nodes, &switched_clusters).map(|node| node.name().clone()));
 
         let mut changes = self.reconcile_nodes(now, inputs, &scope, &findings);
 
@@ -231,30 +230,26 @@ impl Peers {
         let learned = &mut self.sessions.learned;
 
         let mut changed_nodes = BTreeSet::new();
-        for item in previous_nodes.diff(&plan.nodes) {
-            let (name, old, new) = match item {
-                DiffItem::Add(name, new) => (name, None, Some(new)),
-                DiffItem::Update { old, new } => (new.0, Some(old.1), Some(new.1)),
-                DiffItem::Remove(name, old) => (name, Some(old), None),
-            };
-            let old_keys = old.and_then(|node| node.keys);
-            let new_keys = new.and_then(|node| node.keys);
+        for change in previous_nodes.changes_to(&plan.nodes) {
+            self.keys.change_claims(&change);
 
-            self.keys.change_claims(name, old_keys, new_keys);
+            let EntryChange { name, old, new } = change;
+            let new_keys = new.and_then(EncryptedNode::keys);
             let claimed_keys = new_keys.into_iter().flat_map(NodeKeys::all);
             changed_nodes.extend(claimed_keys.filter_map(|key| self.keys.owner(key)).cloned());
             changed_nodes.insert(name.clone());
 
             if let Some(old) = old
-                && new.is_none_or(|new| new.underlay != old.underlay)
+                && new.is_none_or(|new| new.underlay() != old.underlay())
             {
-                learned.remove(&old.underlay);
+                learned.remove(&old.underlay());
             }
         }
 
         // Nodes may have left while no agent was running.
         if previous_nodes.is_empty() && !learned.is_empty() {
-            let addresses: BTreeSet<IpAddr> = plan.nodes.values().map(|it| it.underlay).collect();
+            let addresses: BTreeSet<IpAddr> =
+                plan.nodes.values().map(EncryptedNode::underlay).collect();
             learned.retain(|address, _| addresses.contains(address));
         }
         changed_nodes
@@ -287,10 +282,10 @@ impl Peers {
     /// agent has kept sessions. The assumption expires unless those nodes confirm it.
     fn take_over_kept_clusters(&mut self, now: Instant, inputs: &PeerInputs<'_>) {
         let mut are_all_kept: BTreeMap<&ClusterName, bool> = BTreeMap::new();
-        for name in self.nodes.keys() {
-            let keys = self.keys.keys_of(name);
+        for node in self.nodes.values() {
+            let keys = self.keys.keys_of(node);
             if let Some(peer) = keys.and_then(|keys| self.device.get(keys.current)) {
-                *are_all_kept.entry(&name.cluster).or_insert(true) &= peer.has_keepalive;
+                *are_all_kept.entry(&node.name().cluster).or_insert(true) &= peer.has_keepalive;
             }
         }
 
@@ -334,7 +329,7 @@ impl Peers {
                 continue;
             };
 
-            let keys = self.keys.keys_of(name);
+            let keys = self.keys.keys_of(node);
             let device_peer = keys.and_then(|keys| reconciliation.device.get(keys.current));
             let peer = Peer {
                 name,
@@ -349,11 +344,11 @@ impl Peers {
         sessions.knows_probed_nodes = inputs.probed_nodes.is_some();
 
         let clusters = sessions.update_preferred_endpoints(&self.nodes);
-        for name in nodes_of(&self.nodes, &clusters) {
+        for node in nodes_of(&self.nodes, &clusters) {
+            let name = node.name();
             if !sessions.by_node.contains_key(name)
-                && let Some(keys) = self.keys.keys_of(name)
+                && let Some(keys) = self.keys.keys_of(node)
             {
-                let node = &self.nodes[name];
                 let setup = PeerSetup::at(sessions.idle_endpoint(name, node, None));
                 reconciliation.configure_peers(node, keys, setup, false);
             }
@@ -383,7 +378,7 @@ impl Peers {
         let mut nodes = Vec::new();
         for (name, session) in &mut self.sessions.by_node {
             let node = &self.nodes[name];
-            let endpoint = self.sessions.learned.get(&node.underlay);
+            let endpoint = self.sessions.learned.get(&node.underlay());
             if !session.is_valid || endpoint.is_none_or(|it| node.endpoints.contains(it)) {
                 continue;
             }
@@ -449,6 +444,7 @@ impl Peers {
         let small_clusters = plan.clusters.keys().filter(|it| !inputs.is_sampled(it));
         let small_clusters = small_clusters.cloned().collect();
         let names: BTreeSet<&NodeRef> = nodes_of(&plan.nodes, &small_clusters)
+            .map(Named::name)
             .chain(inputs.probed_nodes.into_iter().flatten())
             .chain(self.sessions.by_node.keys())
             .collect();
@@ -523,7 +519,7 @@ impl Sessions {
     fn should_keep(
         &mut self,
         name: &NodeRef,
-        device_peer: Option<&DevicePeer>,
+        device_peer: Option<&PeerSettings>,
         inputs: &PeerInputs<'_>,
         starts_left: &mut usize,
     ) -> bool {
@@ -574,7 +570,7 @@ impl Sessions {
         }
 
         let setup = if let Some(setup) = reconciliation.change_path(name, node, keys.current) {
-            self.learned.remove(&node.underlay);
+            self.learned.remove(&node.underlay());
             session.is_valid = false;
             session.attempt = setup
                 .must_restart
@@ -616,7 +612,7 @@ impl Sessions {
             previous.is_valid && previous.is_young(now)
         } else {
             let is_on_device = |keys: NodeKeys| reconciliation.device.get(keys.current).is_some();
-            !peer.keys.is_some_and(is_on_device) && self.learned.contains_key(&peer.node.underlay)
+            !peer.keys.is_some_and(is_on_device) && self.learned.contains_key(&peer.node.underlay())
         };
 
         // While handshakes are retried, the device's counter includes them. They must not prolong
@@ -642,9 +638,9 @@ impl Sessions {
         // An endpoint stays on record only for a node that cannot be found otherwise.
         let is_published = |endpoint: &SocketAddr| node.endpoints.contains(endpoint);
         if node.forwarder_endpoint().is_some()
-            || self.learned.get(&node.underlay).is_some_and(is_published)
+            || self.learned.get(&node.underlay()).is_some_and(is_published)
         {
-            self.learned.remove(&node.underlay);
+            self.learned.remove(&node.underlay());
         }
 
         // WireGuard would repeat a failed handshake for another 90 s.
@@ -669,7 +665,7 @@ impl Sessions {
         node: &EncryptedNode,
         current: Option<SocketAddr>,
     ) -> SocketAddr {
-        let learned = self.learned.get(&node.underlay).copied();
+        let learned = self.learned.get(&node.underlay()).copied();
         let current = current.filter(|endpoint| node.endpoints.contains(endpoint));
         let position = self.preferred_endpoints.get(&name.cluster);
         let preferred = position.and_then(|position| node.endpoints.get(*position));
@@ -689,13 +685,13 @@ impl Sessions {
         device_endpoint: Option<SocketAddr>,
     ) -> Option<SocketAddr> {
         if node.forwarder_endpoint().is_some() {
-            self.learned.remove(&node.underlay);
+            self.learned.remove(&node.underlay());
         } else if (session.is_valid || session.has_roamed(device_endpoint))
             && let Some(endpoint) = device_endpoint
         {
-            self.learned.insert(node.underlay, endpoint);
+            self.learned.insert(node.underlay(), endpoint);
         }
-        self.learned.get(&node.underlay).copied()
+        self.learned.get(&node.underlay()).copied()
     }
 
     /// Finds out which of their endpoints the nodes of each cluster answer at. Returns the clusters
@@ -704,7 +700,7 @@ impl Sessions {
         let mut votes: BTreeMap<&ClusterName, BTreeMap<usize, usize>> = BTreeMap::new();
         for (name, _) in self.by_node.iter().filter(|(_, session)| session.is_valid) {
             let node = &nodes[name];
-            let learned = self.learned.get(&node.underlay);
+            let learned = self.learned.get(&node.underlay());
 
             if node.endpoints.len() > 1
                 && let Some(position) = node.endpoints.iter().position(|it| Some(it) == learned)
@@ -738,20 +734,17 @@ impl Sessions {
 fn nodes_of<'a>(
     nodes: &'a EncryptedNodes,
     clusters: &'a BTreeSet<ClusterName>,
-) -> impl Iterator<Item = &'a NodeRef> {
-    clusters.iter().flat_map(|cluster| {
-        let later_nodes = nodes.range(NodeRef::first_in(cluster)..);
-        later_nodes
-            .map(|(name, _)| name)
-            .take_while(move |name| name.cluster == *cluster)
-    })
+) -> impl Iterator<Item = &'a EncryptedNode> {
+    clusters
+        .iter()
+        .flat_map(|cluster| nodes.of_cluster(cluster))
 }
 
 /// Names a node without a session, and says where it was expected.
 fn describe_missing_session(name: &NodeRef, node: &EncryptedNode) -> String {
     let endpoints: Vec<_> = node.endpoints.iter().map(ToString::to_string).collect();
 
-    match node.keys {
+    match node.keys() {
         Some(_) if node.forwarder_endpoint().is_some() => {
             format!("{} through the forwarder", name.node)
         }

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use landbridge_bpf_maps::{CidrKey, NodeAddress, NodeNumber};
 use landbridge_kvstore_schema::{
@@ -47,11 +48,8 @@ impl Mesh {
 
         let clusters = self.encryption.clusters.keys();
         let nodes = clusters
-            .flat_map(|cluster| topology.nodes_of(cluster))
-            .filter_map(|node| {
-                let encrypted = self.wireguard_peer(&topology, this_node.as_ref(), node)?;
-                Some((node.name.clone(), encrypted))
-            });
+            .flat_map(|cluster| topology.shared_nodes_of(cluster))
+            .filter_map(|node| self.wireguard_peer(&topology, this_node.as_ref(), node));
         self.plan_with(&topology, nodes.collect())
     }
 
@@ -80,10 +78,10 @@ impl Mesh {
         let claims: Ranges<()> = claims.into_iter().map(Range::prefix).collect();
         let affected_nodes = topology.nodes_with_endpoint_in(&claims);
 
-        let changed_nodes = changes.iter().filter_map(|change| change.after.as_deref());
+        let changed_nodes = changes.iter().filter_map(|change| change.after.as_ref());
         for node in changed_nodes.chain(affected_nodes) {
             if let Some(encrypted) = self.wireguard_peer(&topology, this_node.as_ref(), node) {
-                nodes.insert(node.name.clone(), encrypted);
+                nodes.insert(encrypted);
             }
         }
         self.plan_with(&topology, nodes)
@@ -110,7 +108,7 @@ impl Mesh {
         &self,
         topology: &Topology,
         this_node: Option<&MeshNode>,
-        node: &MeshNode,
+        node: &Arc<MeshNode>,
     ) -> Option<EncryptedNode> {
         let is_encrypted = self.encryption.clusters.contains_key(&node.name.cluster);
         if !is_encrypted || self.local.is_this_node(&node.name) {
@@ -186,7 +184,7 @@ impl Mesh {
     fn encrypted_node(
         &self,
         this_node: Option<&MeshNode>,
-        node: &MeshNode,
+        node: &Arc<MeshNode>,
         endpoints: &[SocketAddr],
     ) -> EncryptedNode {
         // Choose addresses in an IP family that both nodes have: the local source IP of tunnel
@@ -203,10 +201,9 @@ impl Mesh {
         };
 
         EncryptedNode {
-            underlay: node.underlay,
+            node: Arc::clone(node),
             source,
             router: node.routers().find(is_family_shared),
-            keys: node.keys,
             endpoints: endpoints.into(),
         }
     }

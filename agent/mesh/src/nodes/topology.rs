@@ -260,11 +260,11 @@ impl Topology {
     pub(crate) fn nodes_with_endpoint_in(
         &self,
         ranges: &Ranges<()>,
-    ) -> impl Iterator<Item = &MeshNode> {
+    ) -> impl Iterator<Item = &Arc<MeshNode>> {
         let clusters = self.endpoint_blocks.iter();
         clusters
             .filter(|(_, blocks)| blocks.may_overlap(ranges))
-            .flat_map(|(cluster, _)| self.nodes_of(cluster))
+            .flat_map(|(cluster, _)| self.shared_nodes_of(cluster))
             .filter(|node| self.endpoint_ips(node).any(|ip| ranges.contains(ip)))
     }
 

@@ -4,7 +4,7 @@ use landbridge_kvstore_schema::{Alias, IpPrefix, Translation};
 
 use super::fixture::*;
 use super::prefilter::prefilter;
-use crate::{EncryptedNode, EncryptionPlan, Mesh};
+use crate::{EncryptedNode, EncryptionPlan, Mesh, Named};
 
 fn cidr(text: &str) -> IpPrefix {
     text.parse().unwrap()
@@ -65,18 +65,17 @@ fn pods_use_the_tunnel_to_a_new_node_whose_cluster_has_aliases_for_them() {
 #[test]
 fn a_plan_for_a_kernel_without_ipv6_keeps_the_nodes_of_other_clusters() {
     let tunnel_address = ip("fd4c:4200::1");
-    let reached_from = |source| EncryptedNode {
-        underlay: source,
+    let reached_from = |name, source| EncryptedNode {
+        node: mesh_node(&name, source).into(),
         source: Some(source),
         router: None,
-        keys: None,
-        endpoints: Box::default(),
+        endpoints: [].as_slice().into(),
     };
     let plan = EncryptionPlan {
         tunnel_address: Some(tunnel_address),
         nodes: [
-            (node_ref("b", "b1"), reached_from(tunnel_address)),
-            (node_ref("c", "c1"), reached_from(ip("172.30.1.1"))),
+            reached_from(node_ref("b", "b1"), tunnel_address),
+            reached_from(node_ref("c", "c1"), ip("172.30.1.1")),
         ]
         .into_iter()
         .collect(),
@@ -85,5 +84,11 @@ fn a_plan_for_a_kernel_without_ipv6_keeps_the_nodes_of_other_clusters() {
 
     let feasible = plan.without_tunnel_addresses();
     assert_eq!(feasible.tunnel_address, None);
-    assert!(feasible.nodes.keys().eq([&node_ref("c", "c1")]));
+    assert!(
+        feasible
+            .nodes
+            .values()
+            .map(Named::name)
+            .eq([&node_ref("c", "c1")])
+    );
 }

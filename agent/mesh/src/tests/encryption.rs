@@ -4,13 +4,15 @@ mod large_mesh;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use landbridge_kvstore_schema::{ClusterName, EncryptionMode, NodeKeys, ObjectName, PublicKey};
 
+use super::fixture::mesh_node;
 use crate::{
-    ClusterRoutes, DevicePeer, EncryptedNode, EncryptionPlan, ForwardedRoutes, NodeRef, PeerChange,
-    PeerInputs, PeerListing, Peers, Rotation, RotationStep,
+    ClusterRoutes, DevicePeer, EncryptedNode, EncryptedNodes, EncryptionPlan, ForwardedRoutes,
+    NodeRef, PeerChange, PeerInputs, PeerListing, Peers, Rotation, RotationStep,
 };
 
 fn name(node: &str) -> NodeRef {
@@ -59,23 +61,34 @@ impl Node {
             current: key(*current),
             next: keys.get(1).copied().map(key),
         });
-        let endpoints = Box::new([
+        let endpoints = [
             SocketAddr::new(address(node), 1),
             SocketAddr::new(address(node), 2),
-        ]);
+        ];
         self.plan
             .clusters
             .insert(name(node).cluster, EncryptionMode::On);
-        self.plan.nodes.insert(
-            name(node),
-            EncryptedNode {
-                underlay: address(node),
-                source: None,
-                router: None,
-                keys,
-                endpoints,
-            },
-        );
+
+        let mut node = mesh_node(&name(node), address(node));
+        node.keys = keys;
+        self.plan.nodes.insert(EncryptedNode {
+            node: Arc::new(node),
+            source: None,
+            router: None,
+            endpoints: endpoints[..].into(),
+        });
+    }
+
+    fn set_underlay(&mut self, node: &str, underlay: IpAddr) {
+        let mut planned = self.plan.nodes[&name(node)].clone();
+        Arc::make_mut(&mut planned.node).underlay = underlay;
+        self.plan.nodes.insert(planned);
+    }
+
+    fn set_endpoints(&mut self, node: &str, endpoints: &[SocketAddr]) {
+        let mut planned = self.plan.nodes[&name(node)].clone();
+        planned.endpoints = endpoints.into();
+        self.plan.nodes.insert(planned);
     }
 
     fn step(&mut self, millis: u64) -> Vec<PeerChange> {
@@ -168,7 +181,7 @@ fn a_peer_with_a_session_is_left_alone_wherever_it_has_moved() {
         Some(([203, 0, 113, 1], 4000).into()),
         "a new device starts there"
     );
-    node.plan.nodes.clear();
+    node.plan.nodes = EncryptedNodes::default();
     assert_eq!(node.step(0), [PeerChange::Remove(key(2))]);
 }
 
@@ -281,7 +294,7 @@ fn a_direct_session_moves_to_the_forwarder_only_when_that_has_a_path() {
     node.shake_hands(2);
     node.step(0);
 
-    node.plan.nodes.get_mut(&name("b1")).unwrap().endpoints = Box::new([forwarder]);
+    node.set_endpoints("b1", &[forwarder]);
     assert_eq!(node.step(10_000), []);
 
     let routes = &mut node.routes.0;
@@ -308,14 +321,13 @@ fn sessions_move_to_the_forwarder_once_it_is_ready_and_only_a_few_at_a_time() {
     for number in numbers.clone() {
         let other = format!("b{number}");
         node.publish(&other, &[number]);
-        node.plan.nodes.get_mut(&name(&other)).unwrap().underlay = [172, 30, 2, number].into();
+        node.set_underlay(&other, [172, 30, 2, number].into());
     }
     node.step(0);
 
     for number in numbers.clone() {
         node.shake_hands(number);
-        let planned = node.plan.nodes.get_mut(&name(&format!("b{number}")));
-        planned.unwrap().endpoints = Box::new([loopback(number)]);
+        node.set_endpoints(&format!("b{number}"), &[loopback(number)]);
     }
     let mut moved_after_step = |routes: &ForwardedRoutes| {
         node.routes = routes.clone();

@@ -21,7 +21,9 @@ use landbridge_kvstore_schema::{
     ServicePort, Translation, cluster_config_key,
 };
 
-use crate::{LocalEndpoint, LocalNode, MapContents, Mesh, MeshSettings, NodeRef, Reachability};
+use crate::{
+    LocalEndpoint, LocalNode, MapContents, Mesh, MeshNode, MeshSettings, NodeRef, Reachability,
+};
 
 pub(crate) const NODES: [(&str, &str, &str, &str); 5] = [
     ("a", "a1", "172.30.1.1", "10.1.1.0/24"),
@@ -91,6 +93,18 @@ pub(crate) fn node_ref(cluster_name: &str, node: &str) -> NodeRef {
 
 pub(crate) fn bare_node(name: &str) -> Node {
     Node::new(object(name))
+}
+
+/// A node that has only this internal IP.
+pub(crate) fn mesh_node(name: &NodeRef, ip: IpAddr) -> MeshNode {
+    let record = Node {
+        addresses: vec![NodeAddress {
+            address_type: AddressType::InternalIp,
+            ip,
+        }],
+        ..Node::new(name.node.clone())
+    };
+    MeshNode::new(&name.cluster, id(name.cluster.as_str()), &record).unwrap()
 }
 
 pub(crate) fn node(cluster: &str, name: &str, underlay: &str, pod_cidr: &str) -> Record {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+use indexmap::IndexMap;
 use landbridge_kvstore_schema::PublicKey;
 use serde::{Deserialize, Serialize};
 
@@ -33,10 +34,43 @@ impl DevicePeer {
         self.handshake_age.is_some_and(|age| age < SESSION_LIFETIME)
     }
 
-    fn has_settings_of(&self, other: &Self) -> bool {
-        self.address == other.address
-            && self.endpoint == other.endpoint
-            && self.has_keepalive == other.has_keepalive
+    pub const fn settings(&self) -> PeerSettings {
+        PeerSettings {
+            address: self.address,
+            endpoint: self.endpoint,
+            has_keepalive: self.has_keepalive,
+            sent: self.sent,
+        }
+    }
+}
+
+/// The fields of a [`DevicePeer`] that have to be kept even for an idle peer.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct PeerSettings {
+    pub address: Option<IpAddr>,
+    pub endpoint: Option<SocketAddr>,
+    pub has_keepalive: bool,
+    pub sent: u64,
+}
+
+impl PeerSettings {
+    /// Returns the peer with these settings, as it is before its first handshake.
+    pub const fn with_key(self, key: PublicKey) -> DevicePeer {
+        DevicePeer {
+            key,
+            address: self.address,
+            endpoint: self.endpoint,
+            handshake_age: None,
+            has_keepalive: self.has_keepalive,
+            sent: self.sent,
+        }
+    }
+
+    /// Whether `peer` differs at most in its counter and its handshake.
+    fn describe(&self, peer: &DevicePeer) -> bool {
+        self.address == peer.address
+            && self.endpoint == peer.endpoint
+            && self.has_keepalive == peer.has_keepalive
     }
 }
 
@@ -85,13 +119,13 @@ pub(super) struct Findings {
 /// The peers of the device according to the last listing, with all changes since.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DeviceCopy {
-    peers: BTreeMap<PublicKey, DevicePeer>,
-    /// The peers that had a handshake in the last listing.
-    with_handshake: Vec<PublicKey>,
+    peers: IndexMap<PublicKey, PeerSettings>,
+    /// The age of the last handshake, for the peers that had one in the last listing.
+    handshake_ages: BTreeMap<PublicKey, Duration>,
 }
 
 impl DeviceCopy {
-    pub(super) fn get(&self, key: PublicKey) -> Option<&DevicePeer> {
+    pub(super) fn get(&self, key: PublicKey) -> Option<&PeerSettings> {
         self.peers.get(&key)
     }
 
@@ -99,22 +133,28 @@ impl DeviceCopy {
         self.get(key)?.endpoint
     }
 
+    pub(super) fn handshake_age(&self, key: PublicKey) -> Option<Duration> {
+        self.handshake_ages.get(&key).copied()
+    }
+
+    /// Whether the last handshake with a peer is recent enough for traffic.
+    pub(super) fn has_session(&self, key: PublicKey) -> bool {
+        self.handshake_age(key)
+            .is_some_and(|age| age < SESSION_LIFETIME)
+    }
+
     pub(super) fn update(&mut self, listing: &PeerListing) -> Findings {
-        for key in self.with_handshake.drain(..) {
-            if let Some(peer) = self.peers.get_mut(&key) {
-                peer.handshake_age = None;
-            }
-        }
+        self.handshake_ages.clear();
 
         let mut findings = Findings::default();
         let (PeerListing::All(peers) | PeerListing::Active(peers)) = listing;
         for peer in peers {
-            let previous = self.peers.insert(peer.key, *peer);
-            if peer.handshake_age.is_some() {
-                self.with_handshake.push(peer.key);
+            let previous = self.peers.insert(peer.key, peer.settings());
+            if let Some(age) = peer.handshake_age {
+                self.handshake_ages.insert(peer.key, age);
             }
 
-            let is_unchanged = previous.is_some_and(|previous| previous.has_settings_of(peer));
+            let is_unchanged = previous.is_some_and(|previous| previous.describe(peer));
             if !is_unchanged || peer.has_session() {
                 findings.noteworthy.insert(peer.key);
             }
@@ -143,20 +183,14 @@ impl DeviceCopy {
                 endpoint,
                 keepalive,
             } => {
-                let peer = self.peers.entry(key).or_insert(DevicePeer {
-                    key,
-                    address,
-                    endpoint,
-                    handshake_age: None,
-                    has_keepalive: keepalive,
-                    sent: 0,
-                });
+                let peer = self.peers.entry(key).or_default();
                 peer.address = address;
                 peer.endpoint = endpoint.or(peer.endpoint);
                 peer.has_keepalive = keepalive;
             }
             PeerChange::Remove(key) => {
-                self.peers.remove(&key);
+                self.peers.swap_remove(&key);
+                self.handshake_ages.remove(&key);
             }
             PeerChange::Handshake(_) => {}
         }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use landbridge_kvstore_schema::{NodeKeys, PublicKey};
 
-use super::device_copy::{DeviceCopy, DevicePeer, PeerChange, SESSION_LIFETIME};
+use super::device_copy::{DeviceCopy, PeerChange, SESSION_LIFETIME};
 use crate::encryption::EncryptedNode;
 use crate::{ForwardedRoutes, LinkHealth, NodeRef};
 
@@ -144,7 +144,7 @@ impl Reconciliation<'_> {
         }
 
         // A direct session carries the traffic until the forwarder can.
-        let has_session = self.device.get(key).is_some_and(DevicePeer::has_session);
+        let has_session = self.device.has_session(key);
         let is_forwarder_ready = self.forwarded_routes.cost(name).health == LinkHealth::Good;
         let must_wait = !is_forwarded && has_session && !is_forwarder_ready;
         if must_wait || self.restarts == MAX_RESTARTS {
@@ -161,7 +161,7 @@ impl Reconciliation<'_> {
     /// Updates a WireGuard session from the last handshake that the device reports. A session is
     /// valid if its handshake is recent and happened after this node's last key change.
     pub(super) fn refresh_session(&self, session: &mut Session, key: PublicKey) {
-        let age = self.device.get(key).and_then(|peer| peer.handshake_age);
+        let age = self.device.handshake_age(key);
         let max_age = self.key_changed_at.map_or(Duration::MAX, |changed_at| {
             self.now - changed_at + CLOCK_TOLERANCE
         });
@@ -255,7 +255,7 @@ impl Reconciliation<'_> {
     ) {
         let has_new_endpoint = self.device.endpoint(keys.current) != Some(setup.endpoint);
 
-        for (key, address) in keys.all().zip([Some(node.underlay), None]) {
+        for (key, address) in keys.all().zip([Some(node.underlay()), None]) {
             if setup.must_restart && self.device.get(key).is_some() {
                 self.push(PeerChange::Remove(key));
             }

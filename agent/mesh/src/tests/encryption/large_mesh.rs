@@ -22,10 +22,8 @@ fn node_in_large_mesh() -> Node {
     for number in NUMBERS {
         let other = format!("b{number}");
         node.publish(&other, &[number]);
-
-        let planned = node.plan.nodes.get_mut(&name(&other)).unwrap();
-        planned.underlay = [172, 30, 2, number].into();
-        planned.endpoints = Box::new([endpoint(number, 1), endpoint(number, 2)]);
+        node.set_underlay(&other, [172, 30, 2, number].into());
+        node.set_endpoints(&other, &[endpoint(number, 1), endpoint(number, 2)]);
     }
     node.step(0);
     node.shake_hands(2);
