@@ -24,10 +24,9 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use imbl::ordmap::DiffItem;
 use landbridge_agent_mesh::{
     Delivery, Excused, HealthOptions, InquiryMessage, Interest, NodePath, NodeRef, PathMtus,
-    PathQuality, Prober, Reachability,
+    PathQuality, ProbeTargets, Prober, Reachability,
 };
 use landbridge_kvstore_schema::{ClusterName, NodeReport, PathReport, ProbeSampling};
 use tokio::sync::{mpsc, watch};
@@ -37,7 +36,6 @@ use tracing::{debug, info, warn};
 use crate::health::icmp::{Echo, EchoSocket, Message};
 use crate::health::unreachable_file::UnreachableFile;
 use crate::node::NodeContext;
-use crate::node::plan::{TargetAddresses, Targets};
 
 /// The flags for health probes between nodes.
 #[derive(Clone, Debug, clap::Args)]
@@ -88,7 +86,7 @@ impl WireGuardNeeds {
 
 /// The channels from which the prober learns what to probe.
 struct Inputs {
-    targets: watch::Receiver<Targets>,
+    targets: watch::Receiver<ProbeTargets>,
     needed_nodes: watch::Receiver<BTreeSet<NodeRef>>,
     awaits_larger_maps: watch::Receiver<bool>,
     service_interest: watch::Receiver<Interest>,
@@ -224,11 +222,8 @@ struct HealthProber {
     sockets: Vec<EchoSocket>,
     cluster: ClusterName,
     prober: Prober,
-    /// Maps the health probe address and the router address of each other node to that node, to
-    /// identify the sender of a received packet.
-    nodes: BTreeMap<IpAddr, NodeRef>,
-    /// The other nodes that the prober knows, or `None` until the first list of nodes arrives.
-    known: Option<Targets>,
+    /// Whether the first list of nodes has arrived.
+    knows_nodes: bool,
     /// The nodes that were unreachable for the previous agent, until the first list arrives.
     formerly_unreachable: BTreeSet<NodeRef>,
     inputs: Inputs,
@@ -282,8 +277,7 @@ impl HealthProber {
                 },
                 this_node,
             ),
-            nodes: BTreeMap::new(),
-            known: None,
+            knows_nodes: false,
             formerly_unreachable,
             inputs,
             health,
@@ -350,34 +344,12 @@ impl HealthProber {
         }
     }
 
-    /// Applies changes in the list of other nodes, both to the prober and to the index that maps
-    /// reply addresses to nodes.
+    /// Passes the current list of other nodes to the prober.
     fn update_nodes(&mut self) {
-        let current = self.inputs.targets.borrow_and_update().clone();
-        let previous = self.known.replace(current.clone()).unwrap_or_default();
-        let changes = changes(&previous, &current);
-
-        // Remove the old addresses of all changed nodes from the index before adding new addresses.
-        // Otherwise, an address that has moved between nodes could be added and then removed.
-        for old in changes.keys().filter_map(|node| previous.get(node)) {
-            self.nodes.remove(&old.health);
-            self.nodes.remove(&old.router);
-        }
-        for (node, new) in &changes {
-            let addresses = new.iter().flat_map(|new| [new.health, new.router]);
-            self.nodes
-                .extend(addresses.map(|address| (address, node.clone())));
-        }
-
         let now = Instant::now();
-        let addresses = changes
-            .iter()
-            .map(|(node, target)| (node.clone(), target.map(|target| target.health)));
-        self.prober.change_nodes(now, addresses.collect());
-        for (node, target) in &changes {
-            self.prober
-                .set_packet_len(node, target.and_then(|target| target.packet_len));
-        }
+        let nodes = self.inputs.targets.borrow_and_update().clone();
+        self.prober.set_nodes(now, nodes);
+        self.knows_nodes = true;
 
         self.prober
             .recheck(now, std::mem::take(&mut self.formerly_unreachable));
@@ -410,24 +382,18 @@ impl HealthProber {
         }
 
         for (Delivery { receiver, hops }, notice) in self.prober.due_notices(now) {
-            if let Some(TargetAddresses { router, .. }) = self.addresses_of(&receiver) {
+            if let Some(target) = self.prober.addresses_of(&receiver) {
+                let router = target.router;
                 self.send(router, |socket| socket.send_notice(router, &notice, hops));
             }
         }
     }
 
-    fn addresses_of(&self, node: &NodeRef) -> Option<TargetAddresses> {
-        self.known.as_ref()?.get(node).copied()
-    }
-
     fn send_inquiry(&self, node: &NodeRef, message: &InquiryMessage) {
-        let target = self.addresses_of(node);
-        if let Some(TargetAddresses {
-            router,
-            is_cilium: false,
-            ..
-        }) = target
+        if let Some(target) = self.prober.addresses_of(node)
+            && !target.node.is_cilium
         {
+            let router = target.router;
             self.send(router, |socket| socket.send_inquiry(router, message));
         }
     }
@@ -450,22 +416,23 @@ impl HealthProber {
         for socket in &self.sockets {
             for _ in 0..REPLY_BATCH_LEN {
                 match socket.receive() {
-                    Ok(Some((source, message))) => match (self.nodes.get(&source), message) {
-                        (Some(node), Message::Reply(sequence)) => {
-                            self.prober.on_reply(Instant::now(), node, sequence);
+                    Ok(Some((source, message))) => {
+                        let Some(node) = self.prober.node_at(source).cloned() else {
+                            continue;
+                        };
+
+                        match message {
+                            Message::Reply(sequence) => {
+                                self.prober.on_reply(Instant::now(), &node, sequence);
+                            }
+                            Message::Notice { notice, hops } => {
+                                self.prober.on_notice(Instant::now(), &node, &notice, hops);
+                            }
+                            Message::Inquiry(message) => {
+                                let _ = self.inputs.inquiries.sender.try_send((node, message));
+                            }
                         }
-                        (Some(node), Message::Notice { notice, hops }) => {
-                            self.prober.on_notice(Instant::now(), node, &notice, hops);
-                        }
-                        (Some(node), Message::Inquiry(message)) => {
-                            let _ = self
-                                .inputs
-                                .inquiries
-                                .sender
-                                .try_send((node.clone(), message));
-                        }
-                        (None, _) => {}
-                    },
+                    }
                     // Ignore ICMP errors caused by earlier probes, because the socket still works.
                     Err(error) if is_path_error(&error) => {}
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
@@ -482,14 +449,14 @@ impl HealthProber {
     /// publishes once per `PATHS_INTERVAL` to refresh round-trip times.
     fn publish(&mut self) {
         let previous_health = self.health.borrow();
-        let settled = self.known.is_some() && self.prober.is_settled();
+        let settled = self.knows_nodes && self.prober.is_settled();
         let is_due = self
             .published_at
             .is_none_or(|published_at| published_at.elapsed() >= PATHS_INTERVAL);
         let has_new_reachability =
             self.prober.reachability_changes() != self.published_reachability;
         let has_new_targets = self.prober.target_changes() != self.published_targets
-            || (self.known.is_some() && previous_health.probed_nodes.is_none());
+            || (self.knows_nodes && previous_health.probed_nodes.is_none());
         if !(is_due
             || has_new_reachability
             || has_new_targets
@@ -527,22 +494,6 @@ impl HealthProber {
             settled,
         });
     }
-}
-
-/// Returns the nodes that are new or have changed addresses. Removed nodes map to `None`.
-fn changes(
-    old_targets: &Targets,
-    new_targets: &Targets,
-) -> BTreeMap<NodeRef, Option<TargetAddresses>> {
-    let changes = old_targets.diff(new_targets).map(|item| match item {
-        DiffItem::Add(node, addresses)
-        | DiffItem::Update {
-            new: (node, addresses),
-            ..
-        } => (node.clone(), Some(*addresses)),
-        DiffItem::Remove(node, _) => (node.clone(), None),
-    });
-    changes.collect()
 }
 
 /// Waits until one of the sockets has a packet.

@@ -64,7 +64,8 @@ use std::time::{Duration, Instant};
 use landbridge_kvstore_schema::{ClusterName, PathFault, ProbeSampling};
 
 use self::admission::{Admission, Admitted, MAX_NEW_TARGETS};
-use self::directory::{Directory, Entry};
+use self::directory::Directory;
+pub use self::directory::{ProbeTarget, ProbeTargets};
 use self::notices::NoticeQueue;
 pub use self::notices::{Delivery, Notice};
 pub use self::path_mtu::PathMtus;
@@ -73,7 +74,7 @@ use self::relay::{MAX_HOPS, Relay};
 use self::roles::{Contacts, Role, Roles, SAMPLE_LEN, View};
 use self::target::{Change, SentProbe, Target};
 use self::targets::Targets;
-use crate::NodeRef;
+use crate::{Named, NodeRef};
 
 /// The time between two probes of the sweep, which probes in turn all targets that are not probed
 /// continuously. It results in 30 probes per second.
@@ -138,6 +139,11 @@ impl Default for HealthOptions {
 }
 
 impl HealthOptions {
+    /// Returns the size in bytes of the largest packet that the path to a node should forward.
+    fn packet_len_to(&self, node: &ProbeTarget) -> u16 {
+        node.packet_len.unwrap_or(u16::MAX).min(self.packet_len)
+    }
+
     /// Returns how long a node may leave probes unanswered before it counts as unreachable.
     fn timeout(&self) -> Duration {
         self.interval * self.lost + self.reply_timeout()
@@ -287,41 +293,36 @@ impl Prober {
         }
     }
 
-    /// Adds or updates other nodes of the mesh, and removes the nodes whose address is `None`. A
-    /// known node keeps its health state, even if its address changes.
-    pub fn change_nodes(&mut self, now: Instant, changes: BTreeMap<NodeRef, Option<IpAddr>>) {
+    /// Replaces the other nodes of the mesh. A known node keeps its health state, even if its address
+    /// changes.
+    pub fn set_nodes(&mut self, now: Instant, nodes: ProbeTargets) {
+        let previous_nodes = self.directory.replace(nodes);
         self.last_changes
-            .retain(|_, (node, _)| changes.get(node).is_none_or(Option::is_some));
+            .retain(|_, (node, _)| self.directory.get(node).is_some());
 
-        for (node, address) in changes {
-            let Some(address) = address else {
-                self.directory.remove(&node);
-                self.targets.remove(&node);
+        for change in previous_nodes.changes_to(&self.directory) {
+            let Some(entry) = change.new else {
+                self.targets.remove(change.name);
                 continue;
             };
 
-            self.targets
-                .update(&node, |target| target.set_address(address, now));
-            self.directory.insert(Entry {
-                node,
-                address,
-                packet_len: self.options.packet_len,
+            self.targets.update(change.name, |target| {
+                target.set_address(entry.health, now);
+                target.set_packet_len(self.options.packet_len_to(entry));
             });
         }
 
         self.assign_roles(now);
     }
 
-    /// Sets the size in bytes of the largest packet that the path to a node should forward. `None`
-    /// selects the default, [`HealthOptions::packet_len`].
-    pub fn set_packet_len(&mut self, node: &NodeRef, len: Option<u16>) {
-        let len = len.unwrap_or(u16::MAX).min(self.options.packet_len);
+    /// Returns the addresses of another node, even if that node is not probed.
+    pub fn addresses_of(&self, node: &NodeRef) -> Option<&ProbeTarget> {
+        self.directory.get(node)
+    }
 
-        if let Some(entry) = self.directory.get_mut(node) {
-            entry.packet_len = len;
-        }
-        self.targets
-            .update(node, |target| target.set_packet_len(len));
+    /// Returns the node that has `address` as its health or router address.
+    pub fn node_at(&self, address: IpAddr) -> Option<&NodeRef> {
+        self.directory.node_at(address)
     }
 
     pub fn set_interest(&mut self, now: Instant, interest: Interest) {
@@ -466,7 +467,7 @@ impl Prober {
     /// Returns the clusters in which only some nodes are probed.
     pub fn sampling(&self) -> ProbeSampling {
         ProbeSampling::new(
-            self.directory.nodes_of(&self.this_node.cluster).len(),
+            self.directory.of_cluster(&self.this_node.cluster).len(),
             self.directory.len(),
             self.options.sampling_threshold,
         )
@@ -708,8 +709,8 @@ impl Prober {
         }
 
         let first_probe = self.admission.reserve_start(now).max(earliest);
-        let mut target = Target::new(entry.address, first_probe, &self.options);
-        target.set_packet_len(entry.packet_len);
+        let mut target = Target::new(entry.health, first_probe, &self.options);
+        target.set_packet_len(self.options.packet_len_to(entry));
         target.set_role(role, now, &self.options);
 
         if target.is_swept() {
@@ -987,9 +988,9 @@ impl Prober {
 }
 
 /// Returns deliveries to all of `nodes`, which do not pass the notice on.
-fn direct_deliveries(nodes: &[Entry]) -> impl Iterator<Item = Delivery> {
+fn direct_deliveries(nodes: &[ProbeTarget]) -> impl Iterator<Item = Delivery> {
     nodes.iter().map(|entry| Delivery {
-        receiver: entry.node.clone(),
+        receiver: entry.name().clone(),
         hops: 0,
     })
 }

@@ -65,7 +65,7 @@ pub use forwarding::{
 };
 pub use health::{
     Delivery, Excused, HealthOptions, Interest, NodePath, Notice, PathMtus, PathQuality, Probe,
-    Prober, Reachability,
+    ProbeTarget, ProbeTargets, Prober, Reachability,
 };
 pub use maps::limits::{FullMap, MapLimits};
 pub use maps::{MapContents, MapWrite, ServiceSpec};

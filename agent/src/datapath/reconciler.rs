@@ -33,8 +33,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{
-    Announcements, ForwardedRoutes, MacAddress, Mesh, MeshNode, NodeChange, NodeRef, Pass,
-    PassScope, Problem as MeshProblem, Reachability,
+    Announcements, ForwardedRoutes, MacAddress, Mesh, MeshNode, NodeChange, Pass, PassScope,
+    ProbeTarget, ProbeTargets, Problem as MeshProblem, Reachability,
 };
 use landbridge_bpf_loader::DatapathError;
 use landbridge_checks::{self as checks, Problem};
@@ -67,7 +67,7 @@ use crate::host::node_network::Routing;
 use crate::host::pod_namespaces::PodNamespaces;
 use crate::host::repair_schedule::{RepairSchedule, audit_interval};
 use crate::host::routes::{Route, RouteTable};
-use crate::node::plan::{EpochReport, NodePlan, TargetAddresses, Targets};
+use crate::node::plan::{EpochReport, NodePlan};
 use crate::store::feeds::{PREFIXES, StoreEvent};
 
 /// The maximum number of store events that the reconciler handles in one batch.
@@ -1020,13 +1020,15 @@ impl Reconciler {
             self.plan.probe_targets.send_modify(|targets| {
                 for NodeChange { name, after, .. } in nodes {
                     targets.remove(name);
-                    targets.extend(after.as_ref().and_then(|node| self.probe_target(node)));
+                    if let Some(target) = after.as_ref().and_then(|node| self.probe_target(node)) {
+                        targets.insert(target);
+                    }
                 }
             });
         }
     }
 
-    fn probe_targets(&self) -> Targets {
+    fn probe_targets(&self) -> ProbeTargets {
         self.mesh
             .remote_nodes()
             .iter()
@@ -1035,20 +1037,10 @@ impl Reconciler {
     }
 
     /// Returns the addresses to probe, or `None` if `node` shares no IP family with the local node.
-    fn probe_target(&self, node: &MeshNode) -> Option<(NodeRef, TargetAddresses)> {
+    fn probe_target(&self, node: &Arc<MeshNode>) -> Option<ProbeTarget> {
         let network = self.endpoints.network();
-        let is_usable = |address: &IpAddr| network.has_family_of(*address);
-        let health = node.health_ips().find(is_usable)?;
-
-        Some((
-            node.name.clone(),
-            TargetAddresses {
-                health,
-                router: node.routers().find(is_usable).unwrap_or(health),
-                packet_len: self.mesh.encryption().mtu(node),
-                is_cilium: node.is_cilium,
-            },
-        ))
+        let packet_len = self.mesh.encryption().mtu(node);
+        ProbeTarget::new(node, packet_len, |address| network.has_family_of(address))
     }
 
     fn reported_problems(&self) -> Arc<[Problem]> {

@@ -5,10 +5,9 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::sync::Arc;
 
-use imbl::OrdMap;
 use landbridge_agent_mesh::{
-    ClaimKind, EncryptionPlan, HealthCheck, LinkCut, NodeRef, Prefilter, ReturnProbe, SlowStarts,
-    WantedCertificates,
+    ClaimKind, EncryptionPlan, HealthCheck, LinkCut, NodeRef, Prefilter, ProbeTargets, ReturnProbe,
+    SlowStarts, WantedCertificates,
 };
 use landbridge_bgp::BgpPlan;
 use landbridge_kvstore_schema::{NodeEpochs, NodeGateways, RecordSelection};
@@ -23,7 +22,7 @@ use crate::host::pod_namespaces::NamespacePaths;
 /// yet, and that the task must keep whatever the previous agent left in the kernel.
 #[derive(Clone, Default)]
 pub(crate) struct NodePlan {
-    pub(crate) probe_targets: watch::Sender<Targets>,
+    pub(crate) probe_targets: watch::Sender<ProbeTargets>,
     /// The nodes to probe in a large mesh even without traffic, because decisions depend on them.
     pub(crate) needed_nodes: watch::Sender<BTreeSet<NodeRef>>,
     /// Whether writes to the BPF maps wait for larger maps. Probes to new nodes are dropped until then.
@@ -54,20 +53,6 @@ pub(crate) type WantedAddresses = Option<BTreeMap<IpAddr, ClaimKind>>;
 
 /// The response to serve to external load balancers on each service's `healthCheckNodePort`.
 pub(crate) type HealthChecks = BTreeMap<NonZeroU16, HealthCheck>;
-
-/// The remote nodes to which this node can send health probes, with their addresses. Comparing two
-/// versions of the map takes time in proportion to their difference.
-pub(crate) type Targets = OrdMap<NodeRef, TargetAddresses>;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct TargetAddresses {
-    pub(crate) health: IpAddr,
-    /// The node's router IP, on which its agent receives messages from other agents.
-    pub(crate) router: IpAddr,
-    /// The MTU of the path to the node, in bytes, if it is smaller than the pod MTU.
-    pub(crate) packet_len: Option<u16>,
-    pub(crate) is_cilium: bool,
-}
 
 /// Reports which version (epoch) of each cluster's records this node has applied, and which version
 /// it needs its own cluster to reach. When a pod reuses an IP, other nodes block traffic between

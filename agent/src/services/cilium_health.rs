@@ -4,17 +4,17 @@
 
 use axum::Router;
 use axum::routing::get;
+use landbridge_agent_mesh::ProbeTargets;
 use landbridge_daemon::http;
 use tokio::sync::watch;
 
-use crate::node::plan::Targets;
 use crate::services::health_check_ports::listen;
 
 const PORT: u16 = 4240;
 
 /// Serves Cilium's health port whenever the mesh has at least one Cilium node. Never returns.
-pub(crate) async fn run(mut nodes: watch::Receiver<Targets>) -> ! {
-    let has_cilium = |nodes: &Targets| nodes.values().any(|node| node.is_cilium);
+pub(crate) async fn run(mut nodes: watch::Receiver<ProbeTargets>) -> ! {
+    let has_cilium = |nodes: &ProbeTargets| nodes.values().any(|target| target.node.is_cilium);
     while nodes.wait_for(has_cilium).await.is_ok() {
         let serve = async {
             http::serve(
@@ -34,40 +34,37 @@ pub(crate) async fn run(mut nodes: watch::Receiver<Targets>) -> ! {
 
 #[cfg(test)]
 mod tests {
-    use std::net::{IpAddr, Ipv4Addr};
+    use std::net::Ipv4Addr;
+    use std::sync::Arc;
 
-    use landbridge_agent_mesh::NodeRef;
+    use landbridge_agent_mesh::{MeshNode, ProbeTarget};
+    use landbridge_kvstore_schema::{AddressType, ClusterId, MaxClusters, Node, NodeAddress};
     use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
     use tokio::net::TcpStream;
     use tokio::task::yield_now;
 
     use super::*;
-    use crate::node::plan::TargetAddresses;
 
-    fn nodes(is_cilium: bool) -> Targets {
-        let (name, address) = (
-            NodeRef {
-                cluster: "b".parse().unwrap(),
-                node: "b1".parse().unwrap(),
-            },
-            IpAddr::from([10, 2, 1, 9]),
-        );
-        [(
-            name,
-            TargetAddresses {
-                health: address,
-                router: address,
-                packet_len: None,
-                is_cilium,
-            },
-        )]
-        .into_iter()
-        .collect()
+    fn nodes(is_cilium: bool) -> ProbeTargets {
+        let record = Node {
+            addresses: vec![NodeAddress {
+                address_type: AddressType::InternalIp,
+                ip: [172, 30, 2, 1].into(),
+            }],
+            ipv4_pod_cidrs: vec!["10.2.1.0/24".parse().unwrap()],
+            ipv4_health: is_cilium.then_some([10, 2, 1, 9].into()),
+            ..Node::new("b1".parse().unwrap())
+        };
+        let cluster_id = ClusterId::new(2, MaxClusters::Of255).unwrap();
+        let node = MeshNode::new(&"b".parse().unwrap(), cluster_id, &record).unwrap();
+
+        let target = ProbeTarget::new(&Arc::new(node), None, |_| true);
+        target.into_iter().collect()
     }
 
     #[tokio::test]
     async fn the_port_is_open_only_for_cilium() {
-        let (sender, receiver) = watch::channel(Targets::new());
+        let (sender, receiver) = watch::channel(ProbeTargets::default());
         let _task = tokio::spawn(run(receiver));
         for is_cilium in [false, true, false] {
             sender.send_replace(nodes(is_cilium));

@@ -1,94 +1,101 @@
 //! Lists all other nodes of the mesh, including those that this node does not probe.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::ops::Deref;
+use std::sync::Arc;
 
-use landbridge_kvstore_schema::{ClusterName, ObjectName};
+use crate::node_lookup::NodeLookup;
+use crate::{MeshNode, Named, NodeRef, NodeTable};
 
-use crate::NodeRef;
+/// The other nodes to which this node can send health probes.
+pub type ProbeTargets = NodeTable<ProbeTarget>;
+
+/// Another node, with its addresses in an IP family that this node has too.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProbeTarget {
+    pub node: Arc<MeshNode>,
+    /// The address that answers probes.
+    pub health: IpAddr,
+    /// The node's router IP, on which its agent receives messages from other agents.
+    pub router: IpAddr,
+    /// The MTU of the path to the node, in bytes, if it is smaller than the pod MTU.
+    pub packet_len: Option<u16>,
+}
+
+impl ProbeTarget {
+    /// Chooses the addresses of `node`. Returns `None` if no health address `is_usable`.
+    pub fn new(
+        node: &Arc<MeshNode>,
+        packet_len: Option<u16>,
+        is_usable: impl Fn(IpAddr) -> bool,
+    ) -> Option<Self> {
+        let health = node.health_ips().find(|ip| is_usable(*ip))?;
+        let router = node.routers().find(|ip| is_usable(*ip));
+
+        Some(Self {
+            node: Arc::clone(node),
+            health,
+            router: router.unwrap_or(health),
+            packet_len,
+        })
+    }
+
+    const fn addresses(&self) -> [IpAddr; 2] {
+        [self.health, self.router]
+    }
+}
+
+impl Named for ProbeTarget {
+    fn name(&self) -> &NodeRef {
+        &self.node.name
+    }
+}
 
 /// The other nodes of each cluster, sorted by name. All nodes of a cluster see the same order, so
 /// they can divide work by position without coordinating.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Directory {
-    clusters: BTreeMap<ClusterName, Vec<Entry>>,
-    len: usize,
+    nodes: ProbeTargets,
+    by_address: NodeLookup<IpAddr>,
 }
 
-#[derive(Clone, Debug)]
-pub(super) struct Entry {
-    pub(super) node: NodeRef,
-    pub(super) address: IpAddr,
-    /// The size in bytes of the largest packet that the path to the node should forward.
-    pub(super) packet_len: u16,
+impl Deref for Directory {
+    type Target = ProbeTargets;
+
+    fn deref(&self) -> &ProbeTargets {
+        &self.nodes
+    }
 }
 
 impl Directory {
-    pub(super) const fn len(&self) -> usize {
-        self.len
+    /// Replaces all nodes, and returns the previous nodes.
+    pub(super) fn replace(&mut self, nodes: ProbeTargets) -> ProbeTargets {
+        for change in self.nodes.changes_to(&nodes) {
+            if let Some(old) = change.old {
+                for address in old.addresses() {
+                    self.by_address.remove(address, &old.node);
+                }
+            }
+            if let Some(new) = change.new {
+                for address in new.addresses() {
+                    self.by_address.insert(address, &new.node);
+                }
+            }
+        }
+        std::mem::replace(&mut self.nodes, nodes)
     }
 
-    pub(super) fn clusters(&self) -> impl Iterator<Item = (&ClusterName, &[Entry])> {
-        self.clusters
-            .iter()
-            .map(|(cluster, nodes)| (cluster, nodes.as_slice()))
-    }
-
-    /// Returns the nodes of a cluster in name order. The result is empty for an unknown cluster.
-    pub(super) fn nodes_of(&self, cluster: &ClusterName) -> &[Entry] {
-        self.clusters.get(cluster).map_or(&[], Vec::as_slice)
+    /// Returns the node that has `address` as its health or router address.
+    pub(super) fn node_at(&self, address: IpAddr) -> Option<&NodeRef> {
+        let has_address = |node: &MeshNode| self.nodes[&node.name].addresses().contains(&address);
+        let nodes = self.by_address.get(address, has_address);
+        nodes.into_iter().next().map(Named::name)
     }
 
     /// Returns the other nodes of `node`'s cluster, starting after `node` and wrapping around.
     pub(super) fn ring_after(&self, node: &NodeRef) -> impl Iterator<Item = &NodeRef> + Clone {
-        let nodes = self.nodes_of(&node.cluster);
+        let nodes = self.of_cluster(&node.cluster);
         let (earlier, later) = nodes.split_at(self.position(node));
-        later.iter().chain(earlier).map(|entry| &entry.node)
+        later.iter().chain(earlier).map(Named::name)
     }
-
-    /// Returns how many nodes of `node`'s cluster sort before it.
-    pub(super) fn position(&self, node: &NodeRef) -> usize {
-        search(self.nodes_of(&node.cluster), &node.node).unwrap_or_else(|index| index)
-    }
-
-    pub(super) fn get(&self, node: &NodeRef) -> Option<&Entry> {
-        let nodes = self.nodes_of(&node.cluster);
-        nodes.get(search(nodes, &node.node).ok()?)
-    }
-
-    pub(super) fn get_mut(&mut self, node: &NodeRef) -> Option<&mut Entry> {
-        let nodes = self.clusters.get_mut(&node.cluster)?;
-        let index = search(nodes, &node.node).ok()?;
-        nodes.get_mut(index)
-    }
-
-    /// Adds a node, or changes only the address of a known node.
-    pub(super) fn insert(&mut self, entry: Entry) {
-        let nodes = self.clusters.entry(entry.node.cluster.clone()).or_default();
-        match search(nodes, &entry.node.node) {
-            Ok(index) => nodes[index].address = entry.address,
-            Err(index) => {
-                nodes.insert(index, entry);
-                self.len += 1;
-            }
-        }
-    }
-
-    pub(super) fn remove(&mut self, node: &NodeRef) {
-        let Some(nodes) = self.clusters.get_mut(&node.cluster) else {
-            return;
-        };
-
-        if let Ok(index) = search(nodes, &node.node) {
-            nodes.remove(index);
-            self.len -= 1;
-        }
-        if nodes.is_empty() {
-            self.clusters.remove(&node.cluster);
-        }
-    }
-}
-
-fn search(nodes: &[Entry], name: &ObjectName) -> Result<usize, usize> {
-    nodes.binary_search_by(|entry| entry.node.node.cmp(name))
 }

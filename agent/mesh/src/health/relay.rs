@@ -12,7 +12,7 @@ use landbridge_kvstore_schema::ClusterName;
 
 use super::directory::Directory;
 use super::notices::Notice;
-use crate::NodeRef;
+use crate::{Named, NodeRef};
 
 /// The hop limit with which a notice starts. It ends a flood even if packets are delayed for so
 /// long that nodes no longer recognize them as duplicates.
@@ -81,10 +81,10 @@ pub(super) fn neighbours<'a>(
     this_node: &NodeRef,
     directory: &'a Directory,
 ) -> impl Iterator<Item = &'a NodeRef> {
-    let others = directory.nodes_of(&this_node.cluster);
+    let others = directory.of_cluster(&this_node.cluster);
     let position = directory.position(this_node);
 
     std::iter::successors(Some(1_usize), |distance| distance.checked_mul(2))
         .take_while(move |distance| *distance <= others.len())
-        .map(move |distance| &others[(position + distance - 1) % others.len()].node)
+        .map(move |distance| others[(position + distance - 1) % others.len()].name())
 }

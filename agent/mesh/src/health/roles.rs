@@ -16,8 +16,8 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use landbridge_kvstore_schema::{ClusterName, ProbeSampling};
 
 use super::Reachability;
-use super::directory::{Directory, Entry};
-use crate::NodeRef;
+use super::directory::{Directory, ProbeTarget};
+use crate::{Named, NodeRef};
 
 /// If there are at most this many other nodes, all of them are probed at every interval, which
 /// takes fewer than 100 probes per second.
@@ -84,7 +84,7 @@ impl<'a> View<'a> {
         for (cluster, nodes) in self.directory.clusters() {
             if !self.is_sampled(cluster) {
                 for entry in nodes {
-                    roles.entry(entry.node.clone()).or_insert(default_role);
+                    roles.entry(entry.name().clone()).or_insert(default_role);
                 }
             }
         }
@@ -99,20 +99,20 @@ impl<'a> View<'a> {
     /// Returns up to [`SAMPLE_LEN`] nodes that are evenly spread over a cluster. Neighbours in name
     /// order often share a zone, and would fail together.
     pub(super) fn sample(self, cluster: &ClusterName) -> impl Iterator<Item = &'a NodeRef> {
-        let nodes = self.directory.nodes_of(cluster);
+        let nodes = self.directory.of_cluster(cluster);
         let len = nodes.len().min(SAMPLE_LEN);
         let offset = self.offset();
 
         (0..len).map(move |number| {
             let index = offset + number * nodes.len() / len;
-            &nodes[index % nodes.len()].node
+            nodes[index % nodes.len()].name()
         })
     }
 
     /// Whether this node is one of the few local nodes that check `node` when it is reported. They
     /// are spread over the cluster, so that they rarely share a network fault.
     pub(super) fn is_witness_for(self, node: &NodeRef) -> bool {
-        let cluster_size = 1 + self.directory.nodes_of(&self.this_node.cluster).len();
+        let cluster_size = 1 + self.directory.of_cluster(&self.this_node.cluster).len();
         let position = self.directory.position(self.this_node);
 
         let first_witness = offset_of(node);
@@ -127,9 +127,9 @@ impl<'a> View<'a> {
         // rounds over the zones.
         const STRIDE: usize = 1_000_003;
 
-        let nodes = self.directory.nodes_of(cluster);
+        let nodes = self.directory.of_cluster(cluster);
         let index = (self.offset() + round * STRIDE).checked_rem(nodes.len())?;
-        Some(&nodes[index].node)
+        Some(nodes[index].name())
     }
 
     /// Returns the nodes that follow this node in its own cluster. For each that is unreachable, a
@@ -150,7 +150,7 @@ impl<'a> View<'a> {
     /// Adds this node's share of the remote nodes. The reachable local nodes number the probing
     /// assignments, and each takes an equally long range of these numbers.
     fn add_remote_slots(self, roles: &mut Roles) {
-        let peers: Vec<&[Entry]> = self.peers().map(|(_, nodes)| nodes).collect();
+        let peers: Vec<&[ProbeTarget]> = self.peers().map(|(_, nodes)| nodes).collect();
         if peers.is_empty() {
             return;
         }
@@ -166,7 +166,7 @@ impl<'a> View<'a> {
             .count();
         let rank = self.directory.position(self.this_node) - unreachable_earlier_count;
         let local_node_count =
-            1 + self.directory.nodes_of(local_cluster).len() - unreachable_local_nodes().count();
+            1 + self.directory.of_cluster(local_cluster).len() - unreachable_local_nodes().count();
 
         let slots_per_node = SLOTS.max(peers.len().div_ceil(local_node_count));
         for slot in rank * slots_per_node..(rank + 1) * slots_per_node {
@@ -218,22 +218,22 @@ impl<'a> View<'a> {
     /// the rest of its cluster fails.
     fn first_reachable(
         self,
-        nodes: &'a [Entry],
+        nodes: &'a [ProbeTarget],
         start: usize,
         is_eligible: impl Fn(&NodeRef) -> bool,
     ) -> &'a NodeRef {
         let (earlier, later) = nodes.split_at(start % nodes.len());
-        let first = &later[0].node;
+        let first = later[0].name();
         if self.reachability.down_clusters.contains(&first.cluster) {
             return first;
         }
 
-        let mut ring = later.iter().chain(earlier).map(|entry| &entry.node);
+        let mut ring = later.iter().chain(earlier).map(Named::name);
         ring.find(|node| self.reachability.is_reachable(node) && is_eligible(node))
             .unwrap_or(first)
     }
 
-    fn peers(self) -> impl Iterator<Item = (&'a ClusterName, &'a [Entry])> {
+    fn peers(self) -> impl Iterator<Item = (&'a ClusterName, &'a [ProbeTarget])> {
         let clusters = self.directory.clusters();
         clusters.filter(|(cluster, _)| **cluster != self.this_node.cluster)
     }

@@ -8,7 +8,7 @@
 //! ```
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroU16;
 use std::sync::LazyLock;
 
@@ -22,7 +22,8 @@ use landbridge_kvstore_schema::{
 };
 
 use crate::{
-    LocalEndpoint, LocalNode, MapContents, Mesh, MeshNode, MeshSettings, NodeRef, Reachability,
+    LocalEndpoint, LocalNode, MapContents, Mesh, MeshNode, MeshSettings, NodeRef, ProbeTarget,
+    ProbeTargets, Reachability,
 };
 
 pub(crate) const NODES: [(&str, &str, &str, &str); 5] = [
@@ -105,6 +106,24 @@ pub(crate) fn mesh_node(name: &NodeRef, ip: IpAddr) -> MeshNode {
         ..Node::new(name.node.clone())
     };
     MeshNode::new(&name.cluster, id(name.cluster.as_str()), &record).unwrap()
+}
+
+pub(crate) fn probe_target(name: &NodeRef, address: IpAddr) -> ProbeTarget {
+    ProbeTarget {
+        node: mesh_node(name, address).into(),
+        health: address,
+        router: address,
+        packet_len: None,
+    }
+}
+
+/// Gives each of the nodes an address of its own.
+pub(crate) fn probe_targets(names: impl Iterator<Item = NodeRef>) -> ProbeTargets {
+    let addresses = Ipv4Addr::new(10, 2, 0, 1)..Ipv4Addr::BROADCAST;
+    let targets = names.zip(addresses);
+    targets
+        .map(|(name, address)| probe_target(&name, address.into()))
+        .collect()
 }
 
 pub(crate) fn node(cluster: &str, name: &str, underlay: &str, pod_cidr: &str) -> Record {

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use landbridge_kvstore_schema::ProbeSampling;
 
-use super::fixture::{ip, node_ref};
+use super::fixture::{ip, node_ref, probe_target, probe_targets};
 use crate::{HealthOptions, NodeRef, Prober};
 
 const MINUTE: Duration = Duration::from_mins(1);
@@ -62,12 +62,10 @@ impl Network {
 
     fn set_targets(&mut self, targets: &[(&str, &str)]) {
         self.has_b1 = targets.iter().any(|(node, _)| *node == "b1");
-        let gone = self.prober.paths().into_keys().map(|node| (node, None));
         let targets = targets
             .iter()
-            .map(|(node, address)| (node_ref("b", node), Some(ip(address))));
-        self.prober
-            .change_nodes(self.now, gone.chain(targets).collect());
+            .map(|(node, address)| probe_target(&node_ref("b", node), ip(address)));
+        self.prober.set_nodes(self.now, targets.collect());
     }
 
     fn elapsed(&self) -> Duration {
@@ -378,11 +376,22 @@ fn targets_can_be_added_moved_and_removed() {
 }
 
 #[test]
+fn a_sender_is_identified_by_its_current_addresses() {
+    let mut network = Network::new(&[("b1", "10.2.1.2"), ("b2", "10.2.2.2")]);
+    network.set_targets(&[("b1", "10.2.2.2"), ("b3", "10.2.3.2")]);
+
+    let sender = |address| network.prober.node_at(ip(address));
+    assert_eq!(sender("10.2.1.2"), None);
+    assert_eq!(sender("10.2.2.2"), Some(&node_ref("b", "b1")));
+    assert_eq!(sender("10.2.3.2"), Some(&node_ref("b", "b3")));
+}
+
+#[test]
 fn duplicate_and_unexpected_replies_are_ignored() {
     let start = Instant::now();
     let mut prober = Prober::new(HealthOptions::default(), node_ref("a", "a1"));
     let b1 = node_ref("b", "b1");
-    prober.change_nodes(start, BTreeMap::from([(b1.clone(), Some(ip("10.2.1.2")))]));
+    prober.set_nodes(start, probe_targets([b1.clone()].into_iter()));
     let probes = prober.due(start);
     assert_eq!(probes.len(), 1);
     prober.on_reply(start + millis(10), &b1, probes[0].sequence);

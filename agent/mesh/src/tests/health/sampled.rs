@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-use super::super::fixture::{cluster, ip, node_ref};
+use super::super::fixture::{cluster, node_ref, probe_targets};
 use super::millis;
 use super::shared::{DETECTION, Mesh, RECOVERY, TICK, without};
 use crate::{Excused, HealthOptions, Interest, NodeRef, Notice, Probe, Prober};
@@ -195,8 +195,7 @@ impl BusyNode {
     fn new(node_count: usize) -> Self {
         let now = Instant::now();
         let mut prober = Prober::new(HealthOptions::default(), node_ref("a", "a1"));
-        let nodes = (0..node_count).map(|number| (Self::node(number), Some(ip("10.2.1.2"))));
-        prober.change_nodes(now, nodes.collect::<BTreeMap<_, _>>());
+        prober.set_nodes(now, probe_targets((0..node_count).map(Self::node)));
 
         Self {
             now,

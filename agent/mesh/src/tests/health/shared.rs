@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::super::fixture::{ip, node_ref};
+use super::super::fixture::{node_ref, probe_targets};
 use super::{Random, millis};
 use crate::{Delivery, HealthOptions, NodeRef, Notice, Prober};
 
@@ -51,11 +51,12 @@ impl Mesh {
         let mut nodes: Vec<NodeRef> = sizes.iter().enumerate().flat_map(of_cluster).collect();
         nodes.sort();
         let (now, mut random) = (Instant::now(), Random(seed));
+        let all_targets = probe_targets(nodes.iter().cloned());
         let prober = |node: &NodeRef| {
             let mut prober = Prober::new(options, node.clone());
-            let others = nodes.iter().filter(|other| *other != node);
-            let targets = others.map(|other| (other.clone(), Some(ip("10.2.1.2"))));
-            prober.change_nodes(now + millis(random.below(300)), targets.collect());
+            let mut targets = all_targets.clone();
+            targets.remove(node);
+            prober.set_nodes(now + millis(random.below(300)), targets);
             prober
         };
         let probers = nodes.iter().map(prober).collect();
