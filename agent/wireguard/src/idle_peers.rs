@@ -23,7 +23,8 @@ use gotatun::noise::handshake::parse_handshake_anon;
 use gotatun::noise::rate_limiter::RateLimiter;
 use gotatun::packet::{Packet, WgKind};
 use gotatun::x25519;
-use landbridge_agent_mesh::DevicePeer;
+use indexmap::IndexMap;
+use landbridge_agent_mesh::{DevicePeer, PeerSettings};
 use landbridge_kvstore_schema::PublicKey;
 use tokio::sync::{mpsc, oneshot};
 
@@ -42,24 +43,28 @@ const HANDSHAKES_PER_SOURCE: u64 = 1000;
 /// The configuration of all peers.
 #[derive(Default)]
 pub(crate) struct PeerTable {
-    /// The handshake age is always `None` here, because only `gotatun` knows it.
-    peers: HashMap<PublicKey, DevicePeer>,
-    keys_by_address: HashMap<IpAddr, PublicKey>,
+    peers: IndexMap<PublicKey, PeerSettings>,
+    /// The position in `peers` of the peer that has each address.
+    positions_by_address: HashMap<IpAddr, usize>,
     /// The peers that are awake, each with the time when a packet last needed it.
     awake: HashMap<PublicKey, Instant>,
 }
 
 impl PeerTable {
+    /// Returns a peer without its handshake age, which only `gotatun` knows.
     pub(crate) fn get(&self, key: PublicKey) -> Option<DevicePeer> {
-        self.peers.get(&key).copied()
+        Some(self.peers.get(&key)?.with_key(key))
     }
 
     pub(crate) fn is_awake(&self, key: PublicKey) -> bool {
         self.awake.contains_key(&key)
     }
 
-    pub(crate) fn sleeping_peers(&self) -> impl Iterator<Item = &DevicePeer> {
-        self.peers.values().filter(|peer| !self.is_awake(peer.key))
+    pub(crate) fn sleeping_peers(&self) -> impl Iterator<Item = DevicePeer> {
+        self.peers
+            .iter()
+            .filter(|(key, _)| !self.is_awake(**key))
+            .map(|(key, settings)| settings.with_key(*key))
     }
 
     /// Adds or updates a peer, as [`PeerChange::Set`](landbridge_agent_mesh::PeerChange::Set)
@@ -71,30 +76,36 @@ impl PeerTable {
         endpoint: Option<SocketAddr>,
         has_keepalive: bool,
     ) -> Option<PublicKey> {
-        let previous = self.peers.get(&key).copied();
-        if let Some(old_address) = previous.and_then(|peer| peer.address) {
-            self.keys_by_address.remove(&old_address);
+        let entry = self.peers.entry(key);
+        let position = entry.index();
+        let peer = entry.or_default();
+        if let Some(old_address) = peer.address {
+            self.positions_by_address.remove(&old_address);
         }
 
-        let peer = DevicePeer {
-            key,
-            address,
-            endpoint: endpoint.or(previous.and_then(|peer| peer.endpoint)),
-            handshake_age: None,
-            has_keepalive,
-            sent: previous.map_or(0, |peer| peer.sent),
-        };
-        self.peers.insert(key, peer);
+        peer.address = address;
+        peer.endpoint = endpoint.or(peer.endpoint);
+        peer.has_keepalive = has_keepalive;
 
-        let loser = self.keys_by_address.insert(address?, key)?;
-        self.peers.get_mut(&loser)?.address = None;
-        Some(loser)
+        let loser_position = self.positions_by_address.insert(address?, position)?;
+        let (loser_key, loser) = self.peers.get_index_mut(loser_position)?;
+        loser.address = None;
+        Some(*loser_key)
     }
 
     /// Removes a peer. Returns whether it was awake.
     pub(crate) fn remove(&mut self, key: PublicKey) -> bool {
-        if let Some(address) = self.peers.remove(&key).and_then(|peer| peer.address) {
-            self.keys_by_address.remove(&address);
+        if let Some((position, _, peer)) = self.peers.swap_remove_full(&key) {
+            if let Some(address) = peer.address {
+                self.positions_by_address.remove(&address);
+            }
+
+            // The last peer has taken the position of the removed peer.
+            if let Some((_, moved_peer)) = self.peers.get_index(position)
+                && let Some(address) = moved_peer.address
+            {
+                self.positions_by_address.insert(address, position);
+            }
         }
         self.awake.remove(&key).is_some()
     }
@@ -122,11 +133,12 @@ impl PeerTable {
 
     /// Counts a packet to `address`. Returns the key of its peer if that has to wake up.
     fn note_outgoing(&mut self, address: IpAddr, now: Instant) -> Option<PublicKey> {
-        let key = *self.keys_by_address.get(&address)?;
-        self.peers.get_mut(&key)?.sent += 1;
+        let position = *self.positions_by_address.get(&address)?;
+        let (key, peer) = self.peers.get_index_mut(position)?;
+        peer.sent += 1;
 
-        let Some(last_needed) = self.awake.get_mut(&key) else {
-            return Some(key);
+        let Some(last_needed) = self.awake.get_mut(key) else {
+            return Some(*key);
         };
         *last_needed = now;
         None
@@ -250,4 +262,42 @@ impl Gate {
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        /// Each step gives a peer an address, or removes the peer.
+        #[test]
+        fn a_packet_wakes_the_peer_that_has_its_destination(
+            steps in vec((0..5_u8, prop::option::of(0..5_u8)), 1..20),
+        ) {
+            let address_of = |number| IpAddr::from([10, 0, 0, number]);
+            let mut table = PeerTable::default();
+            let mut owners = BTreeMap::new();
+
+            for (key_number, address_number) in steps {
+                let key = PublicKey([key_number; 32]);
+                owners.retain(|_, owner| *owner != key);
+                if let Some(address) = address_number.map(address_of) {
+                    let loser = table.set(key, Some(address), None, false);
+                    prop_assert_eq!(loser, owners.insert(address, key));
+                } else {
+                    table.remove(key);
+                }
+
+                for address in (0..5).map(address_of) {
+                    let woken_key = table.note_outgoing(address, Instant::now());
+                    prop_assert_eq!(woken_key.as_ref(), owners.get(&address));
+                }
+            }
+        }
+    }
 }
