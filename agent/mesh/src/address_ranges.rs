@@ -9,6 +9,8 @@ use std::ops::RangeInclusive;
 use landbridge_bpf_maps::{Address, CidrKey, IPV4_PREFIX_BITS};
 use landbridge_kvstore_schema::IpPrefix;
 
+use crate::pack;
+
 /// The addresses of a CIDR. IPv4 addresses are mapped into IPv6.
 ///
 /// An agent keeps several ranges for each node of the mesh. Padding would nearly double their size.
@@ -204,6 +206,10 @@ impl<T> Ranges<T> {
     /// Removes exactly this range, if the map has it.
     pub(crate) fn remove(&mut self, range: Range) {
         self.owners.remove(&range);
+    }
+
+    pub(crate) fn shrink_to_fit(&mut self) {
+        pack(&mut self.owners);
     }
 }
 

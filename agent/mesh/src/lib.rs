@@ -51,6 +51,8 @@ mod node_table;
 mod address_ranges;
 mod names;
 
+mod packing;
+
 pub use announcement::address_claims::{AddressClaims, ClaimAction, ClaimKind, MacAddress};
 pub use announcement::announcing_node::Announcements;
 pub use encryption::{
@@ -80,6 +82,7 @@ pub use mesh::{
 pub use names::{AddressOwner, NodeRef};
 pub use names::{LocalEndpoint, LocalNode};
 pub use node_table::{EntryChange, Named, NodeTable};
+pub use packing::pack;
 pub use policy::{
     Allowed, HttpMatcher, NameSelector, NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch,
     PolicyName, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget, RuleList,

@@ -29,7 +29,7 @@ use crate::address_ranges::{cidr_key, shortened};
 use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
 use landbridge_kvstore_schema::Protocol;
 
-use crate::MapLimits;
+use crate::{MapLimits, pack};
 
 /// Contents of a node's BPF maps, either desired or read from the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -450,6 +450,16 @@ impl MapContents {
             MapWrite::SetService(key, spec) => drop(self.services.insert(*key, spec.clone())),
             MapWrite::RemoveService(key) => drop(self.services.remove(key)),
         }
+    }
+
+    /// Frees the unused memory of the maps that grow with the mesh, in linear time.
+    pub fn shrink_to_fit(&mut self) {
+        pack(&mut self.ipcache);
+        pack(&mut self.cidrs);
+        pack(&mut self.routers);
+        pack(&mut self.nodes);
+        pack(&mut self.encrypted);
+        pack(&mut self.aliased_nodes);
     }
 
     /// Returns the IDs of the policy rule sets that at least one endpoint uses.

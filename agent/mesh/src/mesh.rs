@@ -625,6 +625,19 @@ impl Mesh {
             .collect()
     }
 
+    /// Frees the memory that a large change has left unused. This takes time in proportion to the
+    /// size of the mesh.
+    pub fn shrink_to_fit(&mut self) {
+        self.records.own.shrink_to_fit();
+        for peer in self.records.peers.values_mut() {
+            peer.records.shrink_to_fit();
+        }
+
+        if let Some(topology) = &mut self.caches.last_topology {
+            topology.shrink_to_fit();
+        }
+    }
+
     /// Whether `cluster` is connected to this cluster.
     pub fn is_peer(&self, cluster: &ClusterName) -> bool {
         self.records.peers.contains_key(cluster)

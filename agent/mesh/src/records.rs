@@ -26,6 +26,7 @@ pub use self::node::MeshNode;
 pub(crate) use self::node::{NodeRecord, is_unicast};
 pub(crate) use self::remote_service::RemoteService;
 use crate::address_ranges::{Blocks, Range, Ranges};
+use crate::pack;
 
 /// The nodes, identities, IPs and services that one cluster publishes in the store. These records
 /// are decoded once the cluster ID is known.
@@ -207,6 +208,11 @@ impl Records {
                 self.undecoded
                     .insert(name, (value.to_vec(), Some(error.clone())));
             })
+    }
+
+    pub(crate) fn shrink_to_fit(&mut self) {
+        pack(&mut self.nodes);
+        pack(&mut self.ips);
     }
 
     /// Sets the ID of the cluster. If it changes, all records are decoded again.

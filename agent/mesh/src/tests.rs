@@ -19,6 +19,7 @@ mod host_policies;
 mod interest;
 mod map_limits;
 mod map_writes;
+mod memory;
 mod named_ports;
 mod nodes_and_pods;
 mod other_cni;

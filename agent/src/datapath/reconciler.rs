@@ -642,7 +642,11 @@ impl Reconciler {
             .take_if(|due| *due <= Instant::now())
             .is_some()
         {
-            block_in_place(heap::trim);
+            block_in_place(|| {
+                self.mesh.shrink_to_fit();
+                self.datapath.shrink_to_fit();
+                heap::trim();
+            });
         }
 
         // Reading the routes is the only part of an audit that grows with the mesh.

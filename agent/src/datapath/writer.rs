@@ -13,7 +13,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use landbridge_agent_mesh::{MapContents, MapLimits, MapWrite};
+use landbridge_agent_mesh::{MapContents, MapLimits, MapWrite, pack};
 use landbridge_bpf_loader::{Datapath, DatapathError, DatapathMaps, TrafficCounter};
 use landbridge_bpf_maps::{Address, Endpoint, Reason};
 use landbridge_checks::{self as checks, Problem};
@@ -410,6 +410,12 @@ impl DatapathWriter {
                 }
             }
         }
+    }
+
+    /// Frees the memory that a large change has left unused in the copies of the maps and the routes.
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.maps.shrink_to_fit();
+        pack(&mut self.routes);
     }
 
     /// Reads this agent's routes from the kernel again, in case another program has changed them.

@@ -170,6 +170,10 @@ impl Topology {
         Some(())
     }
 
+    pub(crate) fn shrink_to_fit(&mut self) {
+        self.ranges.shrink_to_fit();
+    }
+
     /// Whether an address of `node` is also claimed by a node that lost an address conflict.
     fn is_contested(&self, node: &MeshNode) -> bool {
         node.ranges()

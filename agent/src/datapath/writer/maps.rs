@@ -119,6 +119,10 @@ impl Maps {
         &self.actual
     }
 
+    pub(super) fn shrink_to_fit(&mut self) {
+        self.actual.shrink_to_fit();
+    }
+
     /// Executes only those `writes` that mark a destination as requiring encryption, and starts to
     /// block plaintext to such destinations. This must happen before any other BPF map write. So must
     /// attaching the programs for aliases, without which packets to a new peer would be lost.
