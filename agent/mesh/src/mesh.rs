@@ -21,7 +21,6 @@ mod settings;
 mod translations;
 mod withdrawals;
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::NonZeroU16;
@@ -224,6 +223,9 @@ struct Caches {
     own_topology: Option<Topology>,
     /// The nodes and address owners from which the map contents were last computed.
     last_topology: Option<Topology>,
+    /// The topology for the next full pass, if something has needed it before that pass. It is
+    /// computed on first use, and dropped when a node, a cluster configuration or a cluster IP changes.
+    next_topology: OnceLock<Topology>,
     /// The intermediate results that incremental updates of the map contents reuse.
     last_pass: LastPass,
     /// The IDs, addresses and failover state of the services when the map contents were last
@@ -673,7 +675,7 @@ impl Mesh {
     pub fn services(&self) -> Vec<ServiceSummary> {
         let topology = self.current_topology();
         let peer_records = self.peer_records();
-        let services = self.service_parts(&topology, &peer_records);
+        let services = self.service_parts(topology, &peer_records);
         self.records
             .services
             .iter()
@@ -687,7 +689,7 @@ impl Mesh {
     pub fn called_services(&self, ids: Option<&BTreeSet<u32>>) -> BTreeMap<u32, CalledService> {
         let topology = self.current_topology();
         let peer_records = self.peer_records();
-        let parts = self.service_parts(&topology, &peer_records);
+        let parts = self.service_parts(topology, &peer_records);
 
         let called = self
             .caches
@@ -710,7 +712,7 @@ impl Mesh {
     pub fn applied_drains(&self, actual: &MapContents) -> BTreeMap<ClusterName, AppliedDrains> {
         let topology = self.current_topology();
         let peer_records = self.peer_records();
-        self.service_parts(&topology, &peer_records)
+        self.service_parts(topology, &peer_records)
             .applied_drains(&self.records.services, &actual.services)
     }
 
@@ -803,10 +805,10 @@ impl Mesh {
     /// Returns the topology of the last pass, which is what the maps reflect. It lacks the node
     /// changes that wait for the next incremental pass, because applying them to a copy would cost
     /// as much as a full pass. If a full pass is due, the topology is built from the records.
-    fn current_topology(&self) -> Cow<'_, Topology> {
+    fn current_topology(&self) -> &Topology {
         match &self.caches.last_topology {
-            Some(topology) if !self.needs_everything() => Cow::Borrowed(topology),
-            _ => Cow::Owned(self.topology()),
+            Some(topology) if !self.needs_everything() => topology,
+            _ => self.caches.next_topology.get_or_init(|| self.topology()),
         }
     }
 

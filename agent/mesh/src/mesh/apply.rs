@@ -126,6 +126,7 @@ impl Mesh {
 
         if name.kind() == Kind::Nodes {
             self.caches.own_topology = None;
+            self.caches.next_topology.take();
         }
 
         // Compare the state before and after the update, to find the map entries to recompute.
@@ -173,6 +174,10 @@ impl Mesh {
         let Some(name) = parse_record_name(&keyspace, key)? else {
             return Ok(());
         };
+
+        if name.kind() == Kind::Nodes {
+            self.caches.next_topology.take();
+        }
 
         // Compare the state before and after the update, to find the map entries to recompute. Do
         // so even if the new value is invalid, because the record then counts as absent.
@@ -229,6 +234,7 @@ impl Mesh {
             let forwarding = config.and_then(|config| config.capabilities.forwarding.clone());
             self.set_forwarding(&cluster, forwarding);
             self.caches.own_topology = None;
+            self.caches.next_topology.take();
             self.policies.set_aliases(self.aliases());
             self.recompute();
         }
@@ -446,6 +452,7 @@ impl Mesh {
         let new_cluster_ips = new_service.map(|service| &service.addresses);
         if new_cluster_ips != old_cluster_ips {
             self.caches.own_topology = None;
+            self.caches.next_topology.take();
         }
 
         let old_external_ips = old_service.map(|service| &service.external.addresses);

@@ -49,8 +49,8 @@ impl Mesh {
         let clusters = self.encryption.clusters.keys();
         let nodes = clusters
             .flat_map(|cluster| topology.shared_nodes_of(cluster))
-            .filter_map(|node| self.wireguard_peer(&topology, this_node.as_ref(), node));
-        self.plan_with(&topology, nodes.collect())
+            .filter_map(|node| self.wireguard_peer(topology, this_node.as_ref(), node));
+        self.plan_with(topology, nodes.collect())
     }
 
     /// Returns the same as [`Mesh::encryption_plan`] after an incremental pass, by editing a copy of
@@ -80,11 +80,11 @@ impl Mesh {
 
         let changed_nodes = changes.iter().filter_map(|change| change.after.as_ref());
         for node in changed_nodes.chain(affected_nodes) {
-            if let Some(encrypted) = self.wireguard_peer(&topology, this_node.as_ref(), node) {
+            if let Some(encrypted) = self.wireguard_peer(topology, this_node.as_ref(), node) {
                 nodes.insert(encrypted);
             }
         }
-        self.plan_with(&topology, nodes)
+        self.plan_with(topology, nodes)
     }
 
     fn plan_with(&self, topology: &Topology, nodes: EncryptedNodes) -> EncryptionPlan {

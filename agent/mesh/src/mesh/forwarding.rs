@@ -101,13 +101,13 @@ impl Mesh {
         let names_transit = cost.is_transit || !cost.is_reachable();
 
         let mut stages = Vec::new();
-        stages.extend(describe_borders(&topology, &self.local.cluster));
+        stages.extend(describe_borders(topology, &self.local.cluster));
         if let Some(via) = &settings.via
             && names_transit
         {
             stages.push(format!("the transit cluster {via}"));
         }
-        stages.extend(describe_borders(&topology, &node.cluster));
+        stages.extend(describe_borders(topology, &node.cluster));
 
         Some(if stages.is_empty() {
             "through the forwarders of both nodes".to_owned()

@@ -131,7 +131,11 @@ impl Mesh {
         self.policies.clear_caches();
         self.interest.clear_caches();
 
-        let topology = self.topology();
+        let topology = self
+            .caches
+            .next_topology
+            .take()
+            .unwrap_or_else(|| self.topology());
         let nodes = self.number_nodes(&topology);
         let encrypted = self.all_encrypted(&topology);
         let aliased_nodes = self.aliased_node_entries(topology.nodes()).collect();
@@ -190,7 +194,7 @@ impl Mesh {
         move |ip| {
             topology.node_with(ip).is_some()
                 && !quotas.is_left_out(ip)
-                && self.would_know_pod_at(&topology, ip)
+                && self.would_know_pod_at(topology, ip)
         }
     }
 

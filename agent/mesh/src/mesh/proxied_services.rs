@@ -150,7 +150,7 @@ impl Mesh {
             .get_or_init(|| self.records.routing.needs());
         let topology = self.current_topology();
         let peer_records = self.peer_records();
-        let parts = self.service_parts(&topology, &peer_records);
+        let parts = self.service_parts(topology, &peer_records);
 
         let families = [true, false].into_iter().filter(|is_ipv4| {
             self.observed

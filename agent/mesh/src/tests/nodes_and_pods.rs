@@ -7,8 +7,8 @@ use landbridge_bpf_maps::{
     identity as reserved,
 };
 use landbridge_kvstore_schema::{
-    AddressType, Kind, LandbridgeRecord, Node, NodeAddress, NodeKeys, Policy, PublicKey, Selector,
-    ServiceCidrs,
+    AddressType, Kind, LandbridgeRecord, LocalService, Node, NodeAddress, NodeKeys, Policy,
+    PublicKey, Selector, ServiceCidrs,
 };
 
 use super::fixture::*;
@@ -220,6 +220,31 @@ fn router_and_health_addresses_must_be_in_the_pod_cidr() {
         assert_eq!(found.underlay, ip("172.30.2.9"));
         assert_eq!(Vec::from_iter(found.routers()), [ip(expected.0)]);
         assert_eq!(Vec::from_iter(found.health_ips()), [ip(expected.1)]);
+    }
+}
+
+/// A starting agent needs the nodes several times before its first pass.
+#[test]
+fn the_topology_of_a_pending_full_pass_is_computed_once_for_each_change() {
+    let service = LocalService {
+        addresses: vec![ip("10.2.9.9")],
+        ..LocalService::default()
+    };
+    let mut mesh = mesh_with_nodes([]);
+
+    for (record, node_count) in [
+        (node("a", "a9", "172.30.1.9", "10.1.9.0/24"), 5),
+        (node("b", "b9", "172.30.2.9", "10.2.9.0/24"), 6),
+        (local_service("shop/cart", &service), 5),
+        (config_with_id("c", id("a")), 4),
+    ] {
+        // The last record is refused, and takes its cluster's nodes with it.
+        let _ = put(&mut mesh, &record);
+        assert!(mesh.needs_everything());
+        assert_eq!(mesh.remote_nodes().len(), node_count, "{}", record.0);
+
+        let allocations = allocation_counter::measure(|| drop(mesh.is_in_mesh()));
+        assert_eq!(allocations.count_total, 0);
     }
 }
 

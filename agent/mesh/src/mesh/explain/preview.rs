@@ -263,8 +263,8 @@ impl Mesh {
             )?;
         }
 
-        let old_version = self.compile_version(self.policies.clone(), &pods, &topology);
-        let new_version = self.compile_version(new_policies, &pods, &topology);
+        let old_version = self.compile_version(self.policies.clone(), &pods, topology);
+        let new_version = self.compile_version(new_policies, &pods, topology);
 
         let mut changes = Vec::new();
         for (index, (seen, ends)) in connections.iter().zip(&local_ends).enumerate() {

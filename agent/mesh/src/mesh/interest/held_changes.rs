@@ -284,7 +284,7 @@ impl Mesh {
                 }
             }
         }
-        self.rule_sets_of(&mut policies, &local_pods, &self.current_topology());
+        self.rule_sets_of(&mut policies, &local_pods, self.current_topology());
 
         let mut needed_records = self.interest.needed_records.clone();
         needed_records.of_active(&policies, &self.peer_records())

@@ -43,7 +43,7 @@ impl Mesh {
         inquiries
             .iter()
             .map(|(inquiry, asker)| {
-                self.check_inquiry(maps, &topology, is_direct, inquiry, asker.as_ref())
+                self.check_inquiry(maps, topology, is_direct, inquiry, asker.as_ref())
             })
             .collect()
     }
