@@ -143,6 +143,9 @@ fn report_paths(report: &mut NodeReport, health: Health) {
     report.has_own_path_fault = health.quality.is_own_fault;
     report.sampling = health.sampling;
 
+    let confirmed_nodes = health.confirmed_nodes.iter();
+    report.set_confirmed_nodes(confirmed_nodes.map(|name| (&name.cluster, &name.node)));
+
     for (target, path) in health.paths {
         let round_trip_micros = path.round_trip.unwrap_or_default().as_micros();
         let fault = if path.reachable {
@@ -171,6 +174,8 @@ pub(crate) struct Health {
     /// The keys of `paths`, or `None` until the first node list arrives. The pointer changes only
     /// if the set does.
     pub(crate) probed_nodes: Option<Arc<BTreeSet<NodeRef>>>,
+    /// See [`Prober::confirmed_nodes`].
+    pub(crate) confirmed_nodes: Vec<NodeRef>,
     pub(crate) sampling: ProbeSampling,
     pub(crate) mtus: PathMtus,
     pub(crate) quality: PathQuality,
@@ -487,6 +492,7 @@ impl HealthProber {
         self.health.send_replace(Health {
             reachability,
             probed_nodes,
+            confirmed_nodes: self.prober.confirmed_nodes(),
             sampling: self.prober.sampling(),
             mtus: PathMtus::of(&paths),
             quality,

@@ -44,6 +44,7 @@
 //!   unreachable, its other nodes count as unreachable as well.
 //! - Notices are passed from node to node ([`relay`]), and only a limited number of targets are new at the
 //!   same time ([`admission`]).
+//! - A few local nodes check each reported node for the apiserver ([`witnessing`]).
 
 mod admission;
 mod directory;
@@ -55,6 +56,7 @@ mod relay;
 mod roles;
 mod target;
 mod targets;
+mod witnessing;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -74,6 +76,7 @@ use self::relay::{MAX_HOPS, Relay};
 use self::roles::{Contacts, Role, Roles, SAMPLE_LEN, View};
 use self::target::{Change, SentProbe, Target};
 use self::targets::Targets;
+use self::witnessing::Witnessing;
 use crate::{Named, NodeRef};
 
 /// The time between two probes of the sweep, which probes in turn all targets that are not probed
@@ -267,6 +270,7 @@ pub struct Prober {
     scout_count: usize,
     notices: NoticeQueue,
     relay: Relay,
+    witnessing: Witnessing,
 }
 
 impl Prober {
@@ -290,6 +294,7 @@ impl Prober {
             scout_count: 0,
             notices: NoticeQueue::default(),
             relay: Relay::new(options.interval, ESCALATION_WINDOW),
+            witnessing: Witnessing::default(),
         }
     }
 
@@ -387,6 +392,8 @@ impl Prober {
         if self.roles_stale_since.is_some() {
             self.assign_roles(now);
         }
+
+        self.remind_witnesses(now);
         probes
     }
 
@@ -433,6 +440,9 @@ impl Prober {
 
         if let Notice::Node(node) = notice {
             self.check_as_witness(now, node);
+            if self.targets.contains_key(node) {
+                self.witnessing.note_notice(now, node.clone());
+            }
         }
         if hops > 0 {
             self.pass_on(now, notice, hops);
@@ -493,6 +503,16 @@ impl Prober {
             .iter()
             .map(|(node, target)| (node.clone(), target.path()))
             .collect()
+    }
+
+    /// Returns the nodes that were reported as failed, but that this node reaches as their witness.
+    pub fn confirmed_nodes(&self) -> Vec<NodeRef> {
+        let cases = self.witnessing.cases();
+        let confirmed = cases.filter(|(node, opened_at)| {
+            let target = self.targets.get(node);
+            target.is_some_and(|target| target.is_replying_since(*opened_at))
+        });
+        confirmed.map(|(node, _)| node.clone()).collect()
     }
 
     /// Postpones the round-robin probing of all nodes, so that tests can show that failures are
@@ -723,9 +743,11 @@ impl Prober {
     }
 
     /// Probes a reported node if this node is one of its witnesses, even without an interest of its
-    /// own. The apiserver would otherwise not learn of a failed node that no local node uses.
+    /// own. The apiserver would otherwise not learn of a failed node that no local node uses, or
+    /// that most local nodes still reach the node.
     fn check_as_witness(&mut self, now: Instant, node: &NodeRef) {
-        if self.targets.contains_key(node) || !self.view().is_witness_for(node) {
+        let view = self.view();
+        if !view.is_sampled(&node.cluster) || !view.witnesses_of(node).contains(&self.this_node) {
             return;
         }
 
@@ -738,6 +760,36 @@ impl Prober {
         if unwanted_count < MAX_WITNESSED_NODES {
             self.add_target(now, now, node.clone(), None);
         }
+
+        if self.targets.contains_key(node) {
+            self.witnessing.open_case(now, node.clone());
+        }
+    }
+
+    /// Asks the witnesses of one of the unreachable nodes to check that node, if that is due.
+    fn remind_witnesses(&mut self, now: Instant) {
+        let sampling = self.sampling();
+        let reachability = self.targets.reachability();
+        let needs_witnesses = |node: &&NodeRef| {
+            sampling.applies_to(&node.cluster, &self.this_node.cluster)
+                && !reachability.down_clusters.contains(&node.cluster)
+        };
+
+        let unreachable = reachability.unreachable.iter().filter(needs_witnesses);
+        let Some(node) = self.witnessing.advance(now, unreachable) else {
+            return;
+        };
+
+        let witnesses = self.view().witnesses_of(&node);
+        let deliveries = witnesses
+            .into_iter()
+            .filter(|witness| **witness != self.this_node)
+            .map(|witness| Delivery {
+                receiver: witness.clone(),
+                hops: 0,
+            })
+            .collect();
+        self.notices.push(now, Notice::Node(node), deliveries);
     }
 
     /// Queues a node that is not a target for a check.
@@ -782,7 +834,9 @@ impl Prober {
             .targets
             .iter()
             .filter(|(node, target)| {
-                target.can_be_forgotten(now, FORGET_TIME) || is_redundant(node, target)
+                let is_unused =
+                    target.can_be_forgotten(now, FORGET_TIME) && !self.witnessing.has_case(node);
+                is_unused || is_redundant(node, target)
             })
             .map(|(node, _)| node.clone())
             .collect();
@@ -892,6 +946,9 @@ impl Prober {
 
         if view.sampling.own_cluster {
             self.pass_on(now, &notice, MAX_HOPS);
+        }
+        if let Notice::Node(node) = &notice {
+            self.witnessing.note_notice(now, node.clone());
         }
         self.notices.push(now, notice, deliveries);
     }

@@ -29,6 +29,9 @@ pub(crate) struct Backend {
 ///
 /// This is computed from the health report of each local node. A target node that is missing from a
 /// report counts as reachable, unless the report shows the target's whole cluster as unreachable.
+///
+/// In a large mesh, only some local nodes probe a given node. Three of them that cannot reach the
+/// node then suffice, unless most of the node's five witnesses confirm that they reach it.
 #[derive(Debug, Default)]
 pub(crate) struct UnreachableNodes<'a>(BTreeMap<&'a ClusterName, BTreeSet<Option<&'a ObjectName>>>);
 
@@ -144,8 +147,8 @@ impl Backends {
     }
 }
 
-/// The number of nodes that must fail to reach a node that only some local nodes probe. One or two
-/// may have a network problem of their own, and five check a node that is reported dead.
+/// The number of nodes that must agree about a node that only some local nodes probe. It is the
+/// majority of the five witnesses that check a node that is reported dead.
 const MIN_WITNESSES: usize = 3;
 
 impl<'a> UnreachableNodes<'a> {
@@ -157,8 +160,15 @@ impl<'a> UnreachableNodes<'a> {
     ) -> Self {
         let mut failures_by_cluster: BTreeMap<&ClusterName, usize> = BTreeMap::new();
         let mut failures_by_node: BTreeMap<(&ClusterName, &ObjectName), usize> = BTreeMap::new();
+        let mut confirmations: BTreeMap<(&ClusterName, &ObjectName), usize> = BTreeMap::new();
         let mut sampled_clusters = BTreeSet::new();
         for report in reports.values() {
+            for (cluster, nodes) in &report.confirmed_nodes {
+                for node in nodes {
+                    *confirmations.entry((cluster, node)).or_default() += 1;
+                }
+            }
+
             for cluster in &report.silent_clusters {
                 *failures_by_cluster.entry(cluster).or_default() += 1;
             }
@@ -196,9 +206,13 @@ impl<'a> UnreachableNodes<'a> {
                 .get(cluster)
                 .copied()
                 .unwrap_or_default();
-            let is_sampled = sampled_clusters.contains(cluster);
+            let is_confirmed = confirmations
+                .get(&(cluster, node))
+                .is_some_and(|count| *count >= MIN_WITNESSES);
+            let fails_in_sample =
+                sampled_clusters.contains(cluster) && count >= MIN_WITNESSES && !is_confirmed;
 
-            if is_majority(count + cluster_failures) || (is_sampled && count >= MIN_WITNESSES) {
+            if is_majority(count + cluster_failures) || fails_in_sample {
                 nodes.0.entry(cluster).or_default().insert(Some(node));
             }
         }
@@ -289,6 +303,49 @@ mod tests {
                     nodes.contains(&peer, &node(1)),
                     is_unreachable,
                     "{witness_count}"
+                );
+            }
+        }
+    }
+
+    #[test]
+    fn most_witnesses_of_a_node_outweigh_a_minority_that_cannot_reach_it() {
+        let peer = ClusterName::new("b").unwrap();
+        let node = |number| ObjectName::new(&format!("node-{number}")).unwrap();
+        let path = |reachable| PathReport {
+            reachable,
+            round_trip_micros: 1,
+            ..PathReport::default()
+        };
+        let target = node(1);
+
+        // Each row has the numbers of failures and of confirmations among 20 nodes.
+        let rows = [(3, 2, true), (3, 3, false), (10, 3, false), (11, 5, true)];
+        for (failure_count, confirmation_count, is_unreachable) in rows {
+            let report = |number| {
+                let paths = [
+                    (node(0), path(true)),
+                    (target.clone(), path(number >= failure_count)),
+                ];
+
+                let mut report = NodeReport::default();
+                report.paths.insert(peer.clone(), paths.into());
+                report.sampling.peers = true;
+                if number >= 20 - confirmation_count {
+                    report.set_confirmed_nodes([(&peer, &target)]);
+                }
+                report
+            };
+
+            let summarize = |report: &NodeReport| report.summary(&own_cluster());
+            for form in [NodeReport::clone, summarize] {
+                let reports = (0..20).map(|number| (node(number), form(&report(number))));
+                let reports = reports.collect();
+
+                assert_eq!(
+                    UnreachableNodes::new(&own_cluster(), &reports).contains(&peer, &target),
+                    is_unreachable,
+                    "{failure_count} against {confirmation_count}"
                 );
             }
         }

@@ -10,7 +10,8 @@
 //!   sweeps one *contact* in each cluster. The contact shows whether the path to the cluster works,
 //!   and receives this node's notices for that cluster.
 
-use std::collections::BTreeMap;
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
 use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 
 use landbridge_kvstore_schema::{ClusterName, ProbeSampling};
@@ -109,16 +110,23 @@ impl<'a> View<'a> {
         })
     }
 
-    /// Whether this node is one of the few local nodes that check `node` when it is reported. They
-    /// are spread over the cluster, so that they rarely share a network fault.
-    pub(super) fn is_witness_for(self, node: &NodeRef) -> bool {
-        let cluster_size = 1 + self.directory.of_cluster(&self.this_node.cluster).len();
-        let position = self.directory.position(self.this_node);
+    /// Returns the few local nodes that check `node` when it is reported, which may include this
+    /// node. They are spread over the cluster, so that they rarely share a network fault.
+    pub(super) fn witnesses_of(self, node: &NodeRef) -> BTreeSet<&'a NodeRef> {
+        let other_nodes = self.directory.of_cluster(&self.this_node.cluster);
+        let cluster_size = 1 + other_nodes.len();
+        let own_position = self.directory.position(self.this_node);
+        let first_position = offset_of(node);
 
-        let first_witness = offset_of(node);
-        (0..WITNESSES).any(|number| {
-            (first_witness + number * cluster_size / WITNESSES) % cluster_size == position
-        })
+        let witness = |number: usize| {
+            let position = (first_position + number * cluster_size / WITNESSES) % cluster_size;
+            match position.cmp(&own_position) {
+                Ordering::Less => &other_nodes[position].node.name,
+                Ordering::Equal => self.this_node,
+                Ordering::Greater => &other_nodes[position - 1].node.name,
+            }
+        };
+        (0..WITNESSES).map(witness).collect()
     }
 
     /// Returns the node of a cluster to try in the given round of a search for survivors.

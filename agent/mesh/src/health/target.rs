@@ -171,6 +171,11 @@ impl Target {
         self.state == State::Reachable
     }
 
+    /// Whether the target is reachable, and has replied after `time`.
+    pub(super) fn is_replying_since(&self, time: Instant) -> bool {
+        self.is_replying() && self.last_reply.is_some_and(|reply| reply > time)
+    }
+
     /// Whether the round-robin sweep probes the target.
     pub(super) fn is_swept(&self) -> bool {
         self.role == Role::Swept && (self.is_wanted || !self.is_reachable())

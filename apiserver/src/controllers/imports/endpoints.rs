@@ -143,6 +143,7 @@ fn paths(key_value: &KeyValue) -> Option<(ObjectName, NodeReport)> {
         is_summary,
         silent_clusters,
         sampling,
+        confirmed_nodes,
         ..
     } = decoded(key_value)?;
     for path in paths.values_mut().flat_map(BTreeMap::values_mut) {
@@ -162,6 +163,7 @@ fn paths(key_value: &KeyValue) -> Option<(ObjectName, NodeReport)> {
             is_summary,
             silent_clusters,
             sampling,
+            confirmed_nodes,
             ..NodeReport::default()
         },
     ))

@@ -55,6 +55,10 @@ pub struct NodeReport {
     /// The clusters of which `paths` has only a sample, because the node does not probe all nodes.
     #[serde(skip_serializing_if = "is_default")]
     pub sampling: ProbeSampling,
+    /// The nodes that other nodes have reported as failed, but that this node reaches. It has
+    /// checked them as one of their five witnesses. See [`NodeReport::set_confirmed_nodes`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub confirmed_nodes: BTreeMap<ClusterName, BTreeSet<ObjectName>>,
     /// The problems that the agent's components have detected. Only a few are listed.
     #[serde(
         flatten,
@@ -609,6 +613,25 @@ impl MapUsage {
     }
 }
 
+/// Returns as many of `nodes` as a summary has room for. The clusters take turns, so that the nodes
+/// of one cluster cannot hide the nodes of another.
+fn fair_selection<'a>(
+    nodes: impl IntoIterator<Item = (&'a ClusterName, &'a ObjectName)>,
+) -> impl Iterator<Item = (&'a ClusterName, &'a ObjectName)> {
+    const MAX_NODES: usize = 32;
+
+    let mut counts: BTreeMap<&ClusterName, usize> = BTreeMap::new();
+    let mut nodes_by_turn = BTreeMap::new();
+    for (cluster, node) in nodes {
+        let turn = counts.entry(cluster).or_default();
+        nodes_by_turn.insert((*turn, cluster), node);
+        *turn += 1;
+    }
+
+    let selection = nodes_by_turn.into_iter().take(MAX_NODES);
+    selection.map(|((_, cluster), node)| (cluster, node))
+}
+
 impl LandbridgeRecord for NodeReport {}
 
 impl NodeReport {
@@ -622,16 +645,15 @@ impl NodeReport {
     }
 
     /// Returns the part of the report that apiservers follow continuously: credentials, network
-    /// settings, drains, problems and unreachable nodes. It has no measurements, and nothing about
-    /// clusters that are healthy. The node belongs to `own_cluster`.
+    /// settings, drains, problems, and unreachable and confirmed nodes. It has no measurements, and
+    /// nothing about clusters that are healthy. The node belongs to `own_cluster`.
     #[must_use]
     pub fn summary(&self, own_cluster: &ClusterName) -> Self {
-        const MAX_PATHS: usize = 32;
-
         let mut summary = Self {
             version: self.version.clone(),
             is_summary: true,
             sampling: self.sampling,
+            confirmed_nodes: self.confirmed_nodes.clone(),
             network: self.network.clone(),
             credentials: self.credentials.clone(),
             problems: self.problems.clone(),
@@ -650,18 +672,27 @@ impl NodeReport {
             if cluster != own_cluster && !paths.values().any(PathReport::is_replying) {
                 summary.silent_clusters.insert(cluster.clone());
             } else {
-                let nodes = unreachable.map(|(node, _)| node).enumerate();
-                unreachable_nodes.extend(nodes.map(|(rank, node)| (rank, cluster, node)));
+                unreachable_nodes.extend(unreachable.map(|(node, _)| (cluster, node)));
             }
         }
 
-        // The clusters take turns, so that the dead nodes of one cannot hide those of another.
-        unreachable_nodes.sort_by_key(|(rank, ..)| *rank);
-        for (_, cluster, node) in unreachable_nodes.into_iter().take(MAX_PATHS) {
+        for (cluster, node) in fair_selection(unreachable_nodes) {
             let listed_paths = summary.paths.entry(cluster.clone()).or_default();
             listed_paths.insert(node.clone(), PathReport::default());
         }
         summary
+    }
+
+    /// Lists at most 32 of `nodes` as [confirmed](Self::confirmed_nodes).
+    pub fn set_confirmed_nodes<'a>(
+        &mut self,
+        nodes: impl IntoIterator<Item = (&'a ClusterName, &'a ObjectName)>,
+    ) {
+        self.confirmed_nodes.clear();
+        for (cluster, node) in fair_selection(nodes) {
+            let listed_nodes = self.confirmed_nodes.entry(cluster.clone()).or_default();
+            listed_nodes.insert(node.clone());
+        }
     }
 
     /// Keeps the report small by trimming its health probe results if they cover more than 64

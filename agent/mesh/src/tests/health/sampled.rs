@@ -106,6 +106,38 @@ fn each_peer_has_witnesses_of_a_failure_although_some_of_its_agents_are_down() {
 }
 
 #[test]
+fn witnesses_confirm_a_node_for_as_long_as_a_few_nodes_cannot_reach_it() {
+    let mut mesh = start_mesh(&[12, 12], 3);
+    let target = node_ref("c1", "n7");
+    let confirmation_count = |mesh: &Mesh| {
+        let probers = mesh.probers.iter();
+        let confirming = probers.filter(|prober| prober.confirmed_nodes().contains(&target));
+        confirming.count()
+    };
+
+    // The paths of two nodes are broken, so at least three witnesses remain. No notice announces
+    // the failure to a new agent, which has never had a reply.
+    let cut_off_nodes = mesh.nodes[..2].to_vec();
+    let links = |from: &NodeRef, to: &NodeRef| !cut_off_nodes.contains(from) || *to != target;
+    for number in 0..cut_off_nodes.len() {
+        mesh.restart_agent(number);
+        mesh.probers[number].set_interest(mesh.now, used(&[&target]));
+    }
+
+    for seconds in [3, 50, 50] {
+        mesh.run(Duration::from_secs(seconds), &links);
+        assert!(!mesh.probers[0].reachability().is_reachable(&target));
+        assert!((3..=5).contains(&confirmation_count(&mesh)));
+    }
+
+    mesh.run(DETECTION, &without(|node| *node == target));
+    assert_eq!(confirmation_count(&mesh), 0, "the node has really failed");
+
+    mesh.run(Duration::from_secs(75), &|_, _| true);
+    assert_eq!(confirmation_count(&mesh), 0, "nobody doubts the node");
+}
+
+#[test]
 fn a_peer_cannot_fill_the_sweep_with_notices_about_its_dead_nodes() {
     let mut node = BusyNode::new(5_000);
     let sender = BusyNode::node(0);

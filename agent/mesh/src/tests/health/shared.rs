@@ -31,6 +31,7 @@ pub(super) struct Mesh {
     pub(super) notified: Vec<BTreeSet<usize>>,
     /// The nodes that reply to probes, but ignore notices.
     pub(super) without_agent: BTreeSet<NodeRef>,
+    options: HealthOptions,
     random: Random,
     loss_percent: u64,
 }
@@ -69,11 +70,23 @@ impl Mesh {
             notified: vec![BTreeSet::new(); sent.len()],
             sent,
             without_agent: BTreeSet::new(),
+            options,
             random,
             loss_percent: 0,
         };
         mesh.run(millis(700 + seed * 70), &|_, _| true);
         mesh
+    }
+
+    /// Replaces the prober of the node with this index by one that has not sent a probe yet.
+    pub(super) fn restart_agent(&mut self, index: usize) {
+        let node = &self.nodes[index];
+        let mut targets = probe_targets(self.nodes.iter().cloned());
+        targets.remove(node);
+
+        self.probers[index] = Prober::new(self.options, node.clone());
+        self.probers[index].set_nodes(self.now, targets);
+        self.in_transit.retain(|(_, to, _)| *to != index);
     }
 
     pub(super) fn run(&mut self, duration: Duration, links: Links<'_>) {
