@@ -126,7 +126,13 @@ async fn start_parts(
     socket: NodeSocket,
 ) -> anyhow::Result<()> {
     let has_kept_datapath = config.datapath.has_pinned_objects();
-    let records = store::start(node, &config.store, has_kept_datapath);
+    let key_epoch = watch::Sender::new(0);
+    let records = store::start(
+        node,
+        &config.store,
+        has_kept_datapath,
+        key_epoch.subscribe(),
+    );
     let probes = health::start(node, &config.health)?;
     let health = probes.results.clone();
     let mut datapath = OpenDatapath::open(node, &config.datapath, netlink, records, health).await?;
@@ -138,6 +144,7 @@ async fn start_parts(
         &datapath,
         probes.results,
         probes.wireguard,
+        key_epoch,
     )?;
     edge::start(node, &config.edge, &mut datapath)?;
     let speaker = bgp::start(node, &mut datapath, has_kept_datapath)?;

@@ -28,8 +28,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use landbridge_agent_mesh::{
-    EncryptionPlan, ForwardedRoutes, ForwardingPlan, LinkCut, NodeRef, PeerInputs, Peers,
-    Reachability, Rotation, RotationStep, wireguard_mtu,
+    EncryptionPlan, EpochProgress, ForwardedRoutes, ForwardingPlan, LinkCut, NodeRef, PeerInputs,
+    Peers, Reachability, RollCallInputs, Rotation, RotationStep, wireguard_mtu,
 };
 use landbridge_checks::{self as checks, Problem};
 use landbridge_daemon::latest;
@@ -100,6 +100,7 @@ pub(crate) struct EncryptionArgs {
 
 /// Starts the task that manages WireGuard, and adds its state to the node report. `health` tells the
 /// task which nodes are probed and respond, and `probe_needs` tells the prober about WireGuard.
+/// `key_epoch` gets the number of the epoch that a key rotation needs from the apiserver.
 ///
 /// # Errors
 /// If the state directory is not writable, or if a netlink socket cannot be opened.
@@ -109,6 +110,7 @@ pub(crate) fn start(
     datapath: &OpenDatapath,
     health: watch::Receiver<Health>,
     probe_needs: watch::Sender<WireGuardNeeds>,
+    key_epoch: watch::Sender<u64>,
 ) -> anyhow::Result<()> {
     let settings = node.settings;
     let has_ipv6_uplink = node.uplinks.iter().any(|uplink| uplink.ipv6.is_some());
@@ -123,6 +125,8 @@ pub(crate) fn start(
         plans: node.plan.encryption.subscribe(),
         health,
         probe_needs,
+        epoch_progress: node.plan.epoch_progress.subscribe(),
+        key_epoch,
         link_cuts: node.plan.link_cuts.subscribe(),
         reconciler: datapath.new_wireguard.clone(),
     };
@@ -143,6 +147,8 @@ pub(crate) struct Inputs {
     pub(crate) plans: watch::Receiver<Option<Arc<EncryptionPlan>>>,
     pub(crate) health: watch::Receiver<Health>,
     pub(crate) probe_needs: watch::Sender<WireGuardNeeds>,
+    pub(crate) epoch_progress: watch::Receiver<Option<EpochProgress>>,
+    pub(crate) key_epoch: watch::Sender<u64>,
     pub(crate) link_cuts: watch::Receiver<Vec<LinkCut>>,
     pub(crate) reconciler: mpsc::Sender<NewWireGuard>,
 }
@@ -546,11 +552,11 @@ impl Encryptor {
 
     /// Updates the encryption section of the node report.
     fn publish_report(&self, plan: &EncryptionPlan, now: Instant) {
-        let waits_for = self
-            .rotation
-            .iter()
-            .flat_map(|rotation| rotation.waits_for(now))
-            .take(MAX_REPORTED_NODES);
+        let waits_for = self.rotation.iter().flat_map(|rotation| {
+            let nodes = rotation.waits_for(now).map(ToString::to_string);
+            let clusters = rotation.waits_for_clusters(now);
+            nodes.chain(clusters.map(|cluster| format!("the nodes of {cluster}")))
+        });
         let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
         let inputs = PeerInputs {
             this_node: &self.this,
@@ -564,7 +570,7 @@ impl Encryptor {
         let mut report = EncryptionReport {
             device: self.device.as_ref().map(Device::kind),
             clusters: self.peers.paths(now, &inputs, &reachability),
-            key_waits_for: waits_for.map(ToString::to_string).collect(),
+            key_waits_for: waits_for.take(MAX_REPORTED_NODES).collect(),
             bad_links: Vec::new(),
             problems: self
                 .failure
@@ -614,6 +620,12 @@ impl Encryptor {
             None => return Ok(()),
         };
 
+        if is_forced {
+            self.rotation = None;
+        } else {
+            self.call_roll(now, plan);
+        }
+
         let mut required_nodes: Vec<_> = self.asked_nodes.values().collect();
         let rotation = self.rotation.get_or_insert_with(|| Rotation::new(now));
 
@@ -641,6 +653,31 @@ impl Encryptor {
             }
         }
         Ok(())
+    }
+
+    /// Advances the roll call of a large mesh, and adds the absent nodes to the nodes to ask.
+    fn call_roll(&mut self, now: Instant, plan: &EncryptionPlan) {
+        let progress = latest(&self.inputs.epoch_progress);
+        let reachability = Arc::clone(&self.inputs.health.borrow().reachability);
+        let inputs = RollCallInputs {
+            this_node: &self.this,
+            plan,
+            progress: progress.as_ref(),
+            reachability: &reachability,
+        };
+
+        let rotation = self.rotation.get_or_insert_with(|| Rotation::new(now));
+        for name in rotation.call_roll(now, &inputs) {
+            if let Some(router) = plan.nodes.get(&name).and_then(|node| node.router) {
+                self.asked_nodes.insert(router, name);
+            }
+        }
+
+        if let Some(epoch) = rotation.wanted_epoch()
+            && epoch != *self.inputs.key_epoch.borrow()
+        {
+            self.inputs.key_epoch.send_replace(epoch);
+        }
     }
 
     /// Returns the nodes that must confirm this node's next key before the switch, by router IP: the

@@ -26,10 +26,12 @@ use crate::node::{NodeContext, NodeSettings};
 
 /// Adds the tasks that use the store, and returns the queue that delivers store changes to the
 /// reconciler. `has_maps` says whether an earlier agent has left BPF maps.
+/// `key_epoch` has the number of the epoch that a key rotation needs from the apiserver.
 pub(crate) fn start(
     node: &mut NodeContext<'_>,
     settings: &StoreSettings,
     has_maps: bool,
+    key_epoch: watch::Receiver<u64>,
 ) -> mpsc::Receiver<StoreEvent> {
     let store = node.store.clone();
     let file = settings.apiservers_file.clone();
@@ -38,7 +40,7 @@ pub(crate) fn start(
     });
 
     let events = start_feeds(node, settings, has_maps);
-    start_publishers(node);
+    start_publishers(node, key_epoch);
     start_certificate_renewal(node, settings);
     certificate::workloads::start(node);
 
@@ -131,12 +133,17 @@ fn journal(settings: &NodeSettings) -> Journal {
 
 /// Adds the tasks that publish this node's Gateways, and that tell other nodes which pod IP
 /// withdrawals this node has already seen.
-fn start_publishers(node: &mut NodeContext<'_>) {
+fn start_publishers(node: &mut NodeContext<'_>, key_epoch: watch::Receiver<u64>) {
     let name = &node.settings.local.node;
     let store = &node.store;
     let plan = &node.plan;
 
-    let epochs = node_epochs::publish(store.clone(), name.clone(), plan.epochs.subscribe());
+    let epochs = node_epochs::publish(
+        store.clone(),
+        name.clone(),
+        plan.epochs.subscribe(),
+        key_epoch,
+    );
     node.tasks.add("epochs", epochs);
 
     let lease = node_gateways::keep_lease(store.clone(), name.clone(), plan.gateways.subscribe());

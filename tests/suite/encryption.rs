@@ -1,5 +1,6 @@
 //! WireGuard between clusters, as users see it, and as the router between them does.
 
+mod large_mesh;
 mod scene;
 mod ways;
 

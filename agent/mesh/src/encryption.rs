@@ -11,6 +11,7 @@
 //! If encryption is required and the node has no key, the traffic is dropped.
 
 mod peers;
+mod roll_call;
 mod rotation;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,6 +29,7 @@ pub use self::peers::{
     DevicePeer, KEEPALIVE_SECONDS, NextAttempt, PeerChange, PeerInputs, PeerListing, PeerSettings,
     Peers,
 };
+pub use self::roll_call::{EpochProgress, RollCallInputs};
 pub use self::rotation::{Rotation, RotationStep};
 use crate::address_ranges::cidr_key;
 use crate::{FORWARDING_OVERHEAD, ForwardingPlan, MeshNode, Named, NodeRef, NodeTable};

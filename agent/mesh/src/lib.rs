@@ -56,9 +56,9 @@ mod packing;
 pub use announcement::address_claims::{AddressClaims, ClaimAction, ClaimKind, MacAddress};
 pub use announcement::announcing_node::Announcements;
 pub use encryption::{
-    DevicePeer, EncryptedNode, EncryptedNodes, Encryption, EncryptionPlan, KEEPALIVE_SECONDS,
-    NextAttempt, PeerChange, PeerEndpoints, PeerInputs, PeerListing, PeerSettings, Peers, Rotation,
-    RotationStep, wireguard_mtu,
+    DevicePeer, EncryptedNode, EncryptedNodes, Encryption, EncryptionPlan, EpochProgress,
+    KEEPALIVE_SECONDS, NextAttempt, PeerChange, PeerEndpoints, PeerInputs, PeerListing,
+    PeerSettings, Peers, RollCallInputs, Rotation, RotationStep, wireguard_mtu,
 };
 pub use forwarding::{
     ClusterRoutes, FORWARDING_OVERHEAD, ForwardedCluster, ForwardedNode, ForwardedRoutes,

@@ -816,6 +816,10 @@ impl Reconciler {
         self.mesh
             .set_required_epochs(self.endpoints.required_epochs());
 
+        let follows_store = self.progress.follows_store();
+        let epoch_progress = follows_store.then(|| self.mesh.epoch_progress());
+        self.plan.epoch_progress.send_replace(epoch_progress);
+
         let cpu_time_before = thread_cpu_time();
         let pass = self.mesh.pass(self.datapath.maps());
         if pass.scope == PassScope::Everything {

@@ -6,8 +6,8 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use landbridge_agent_mesh::{
-    ClaimKind, EncryptionPlan, HealthCheck, LinkCut, NodeRef, Prefilter, ProbeTargets, ReturnProbe,
-    SlowStarts, WantedCertificates,
+    ClaimKind, EncryptionPlan, EpochProgress, HealthCheck, LinkCut, NodeRef, Prefilter,
+    ProbeTargets, ReturnProbe, SlowStarts, WantedCertificates,
 };
 use landbridge_bgp::BgpPlan;
 use landbridge_kvstore_schema::{NodeEpochs, NodeGateways, RecordSelection};
@@ -45,6 +45,9 @@ pub(crate) struct NodePlan {
     /// read before it restarted.
     pub(crate) record_selection: watch::Sender<Arc<RecordSelection>>,
     pub(crate) epochs: watch::Sender<EpochReport>,
+    /// Which nodes have applied this cluster's records. It is never older than `encryption`, and it
+    /// is `None` while the node does not follow its store.
+    pub(crate) epoch_progress: watch::Sender<Option<EpochProgress>>,
     pub(crate) namespace_paths: watch::Sender<NamespacePaths>,
 }
 

@@ -19,17 +19,20 @@ use crate::node::plan::EpochReport;
 const CHECK_INTERVAL: Duration = Duration::from_mins(1);
 
 /// Keeps the store informed of how far this node has applied each cluster's changes, until the
-/// future is dropped.
+/// future is dropped. The report also requests `key_epoch`, the epoch that a key rotation waits for.
 pub(crate) async fn publish(
     store: KvClient,
     node: ObjectName,
     mut reports: watch::Receiver<EpochReport>,
+    mut key_epoch: watch::Receiver<u64>,
 ) -> anyhow::Result<()> {
     let key = NodeEpochs::key(&node).to_string();
     let mut backoff = Backoff::default();
 
     loop {
-        let report = reports.borrow_and_update().clone();
+        let mut report = reports.borrow_and_update().clone();
+        report.record.wanted = report.record.wanted.max(*key_epoch.borrow_and_update());
+
         if !report.record.applied.is_empty()
             && let Err(error) = write(&store, &key, &report.record).await
         {
@@ -41,7 +44,14 @@ pub(crate) async fn publish(
         backoff = Backoff::default();
 
         sleep(NodeEpochs::write_interval(report.cluster_size)).await;
-        if let Ok(Err(_)) = timeout(CHECK_INTERVAL, reports.changed()).await {
+
+        let change = async {
+            tokio::select! {
+                outcome = reports.changed() => outcome,
+                Ok(()) = key_epoch.changed() => Ok(()),
+            }
+        };
+        if let Ok(Err(_)) = timeout(CHECK_INTERVAL, change).await {
             // The reconciler has ended. Wait forever, so that the agent reports the reconciler's
             // error.
             return pending().await;

@@ -146,7 +146,7 @@ fn reasons(waiting: &[&NodeStatus], down: &[&NodeStatus]) -> String {
         ));
     } else if !waiting.is_empty() {
         reasons.push(format!(
-            "{} will follow: see `clusterctl status`",
+            "{} will follow when all nodes have confirmed the keys, which can take minutes in a large mesh; see `clusterctl status`",
             names(waiting)
         ));
     }

@@ -88,6 +88,7 @@ struct Shared {
 struct State {
     counts: PacketCounts,
     dead_nodes: BTreeSet<NodeId>,
+    nodes_without_agent: BTreeSet<NodeId>,
     last_probes: BTreeMap<NodeId, Probe>,
     last_used_node: Option<NodeId>,
     arrivals: BTreeMap<u32, Instant>,
@@ -165,6 +166,16 @@ impl SimulatedNodes {
     /// Makes a node ignore all packets from now on.
     pub fn kill(&self, node: NodeId) {
         lock(&self.shared.state).dead_nodes.insert(node);
+    }
+
+    /// Makes a node ignore key checks from now on. It still answers probes and handshakes.
+    pub fn stop_agent(&self, node: NodeId) {
+        lock(&self.shared.state).nodes_without_agent.insert(node);
+    }
+
+    /// Whether a real node has ever probed `node`.
+    pub fn was_probed(&self, node: NodeId) -> bool {
+        lock(&self.shared.state).last_probes.contains_key(&node)
     }
 
     /// Tells the real node that `node` has failed, as the agents that watch that node would. The sender is
@@ -309,6 +320,7 @@ impl Shared {
                 state.counts.pod_packets += 1;
                 state.arrivals.entry(number).or_insert(received_at);
             }
+            Content::KeyCheck if state.nodes_without_agent.contains(&path.node) => return,
             Content::Message | Content::KeyCheck => {}
         }
         drop(state);

@@ -28,7 +28,7 @@ use crate::etcd::etcdserverpb::{
 };
 use crate::etcd::mvccpb::{Event, KeyValue};
 use crate::records::{Record, Records};
-use crate::shape::Shape;
+use crate::shape::{NodeId, Shape};
 
 /// The revision of the records that a store has from the start.
 const FIRST_REVISION: i64 = 1;
@@ -127,6 +127,18 @@ impl SimulatedPeers {
             version: 1 + peer.changed_pod_count / pod_count,
         });
         peer.changed_pod_count += 1;
+    }
+
+    /// Makes the peer of `stalled_node` confirm all present and future epochs of the real cluster,
+    /// except that this node stays at `stalled_epoch`. Until then, a peer sends no confirmations.
+    pub fn confirm_all_epochs_but(&self, stalled_node: NodeId, stalled_epoch: u64) {
+        let mut stores = self.peers.iter().map(|peer| &peer.store);
+        if let Some(store) = stores.find(|store| store.0.cluster == stalled_node.cluster) {
+            store.put(Record::Confirmations {
+                stalled_node: stalled_node.index,
+                stalled_epoch,
+            });
+        }
     }
 
     fn next_peer(&mut self) -> &mut Peer {

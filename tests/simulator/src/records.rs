@@ -5,13 +5,14 @@ use std::num::NonZeroU16;
 
 use gotatun::x25519;
 use landbridge_kvstore_schema::{
-    AddressType, Backend, Capabilities, ClusterConfig, ClusterId, ClusterService, Identity,
-    IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, MaxClusters, NamespacedName, Node,
-    NodeAddress, Origin, Protocol, PublicKey, RecordName, ServicePort, cluster_config_key,
+    AddressType, Backend, Capabilities, ClusterConfig, ClusterId, ClusterService, Confirmations,
+    Identity, IpIdentityPair, IpOrPrefix, Keyspace, Kind, Label, LandbridgeRecord as _,
+    MaxClusters, NamespacedName, Node, NodeAddress, Origin, Protocol, PublicKey, RecordName,
+    ServicePort, cluster_config_key,
 };
 
 use crate::nodes::ECHO_PORT;
-use crate::shape::{NodeId, PodId, Shape, cluster_name, identity};
+use crate::shape::{NodeId, OWN_CLUSTER, PodId, Shape, cluster_name, identity};
 
 /// The namespace of all simulated pods and services.
 pub const NAMESPACE: &str = "shop";
@@ -32,8 +33,16 @@ pub(crate) enum Record {
     Canary(Kind),
     Node(u32),
     Identity(u32),
-    Pod { index: u32, version: u32 },
+    Pod {
+        index: u32,
+        version: u32,
+    },
     Service(u32),
+    /// Confirms all epochs of the real cluster, except that one node has stalled at an epoch.
+    Confirmations {
+        stalled_node: u32,
+        stalled_epoch: u64,
+    },
 }
 
 /// The records of one peer.
@@ -79,6 +88,9 @@ impl Records {
         let name = match record {
             Record::Config => return cluster_config_key(&self.keyspace().cluster),
             Record::Canary(kind) => return self.keyspace().canary(kind),
+            Record::Confirmations { .. } => {
+                return Confirmations::key(&cluster_name(OWN_CLUSTER)).to_string();
+            }
             Record::Node(index) => RecordName::Node(NodeId { cluster, index }.name()),
             Record::Identity(index) => RecordName::Identity(identity(cluster, index)),
             Record::Pod { index, .. } => RecordName::Ip(self.pod_ip(PodId { cluster, index })),
@@ -96,6 +108,21 @@ impl Records {
             Record::Identity(index) => self.identity(index).encode(),
             Record::Pod { index, version } => self.pod(PodId { cluster, index }, version).encode(),
             Record::Service(index) => self.service(index).encode(&self.origin),
+            Record::Confirmations {
+                stalled_node,
+                stalled_epoch,
+            } => self.confirmations(stalled_node, stalled_epoch).encode(),
+        }
+    }
+
+    fn confirmations(&self, stalled_index: u32, stalled_epoch: u64) -> Confirmations {
+        let stalled_node = NodeId {
+            cluster: self.cluster,
+            index: stalled_index,
+        };
+        Confirmations {
+            epoch: u64::MAX,
+            stalled: [(stalled_node.name(), stalled_epoch)].into(),
         }
     }
 

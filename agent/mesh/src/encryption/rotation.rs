@@ -6,7 +6,8 @@
 //! ```
 //!
 //! In a large mesh, only the agents of nodes with a session are asked. That includes a node of each
-//! cluster, so all stores have the key before the switch.
+//! cluster, so all stores have the key before the switch. A [roll call](super::roll_call) covers the
+//! other nodes.
 //!
 //! The other agents must be running at the moment of the switch, because they have to move this
 //! node's allowed IP to the new key. Their confirmations therefore expire after a short time.
@@ -14,6 +15,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use landbridge_kvstore_schema::ClusterName;
+
+use super::roll_call::{RollCall, RollCallInputs};
 use crate::NodeRef;
 
 const ANSWER_LIFETIME: Duration = Duration::from_secs(2);
@@ -30,6 +34,10 @@ pub struct Rotation {
     next_question: Instant,
     answers: BTreeMap<NodeRef, Instant>,
     missing: BTreeSet<NodeRef>,
+    /// The time since which there have been missing answers without interruption.
+    waiting_since: Instant,
+    /// `None` if all nodes are asked directly.
+    roll_call: Option<RollCall>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -47,7 +55,26 @@ impl Rotation {
             next_question: now,
             answers: BTreeMap::new(),
             missing: BTreeSet::new(),
+            waiting_since: now,
+            roll_call: None,
         }
+    }
+
+    /// Advances the roll call that a large mesh needs. Call it before each [`step`](Self::step).
+    /// Returns the nodes that must confirm the key in addition to the nodes with a session.
+    pub fn call_roll(&mut self, now: Instant, inputs: &RollCallInputs<'_>) -> Vec<NodeRef> {
+        if !inputs.plan.sampling.peers {
+            self.roll_call = None;
+            return Vec::new();
+        }
+
+        let roll_call = self.roll_call.get_or_insert_with(|| RollCall::new(now));
+        roll_call.update(now, inputs)
+    }
+
+    /// Returns the epoch that this node's cluster has to begin for the roll call.
+    pub fn wanted_epoch(&self) -> Option<u64> {
+        self.roll_call.as_ref()?.epoch()
     }
 
     pub fn on_answer(&mut self, now: Instant, node: NodeRef) {
@@ -62,7 +89,18 @@ impl Rotation {
         reachable: impl Iterator<Item = &'a NodeRef>,
     ) -> RotationStep {
         let reachable: Vec<_> = reachable.collect();
-        if reachable.iter().all(|node| self.answers.contains_key(node)) {
+        let has_all_answers = reachable.iter().all(|node| self.answers.contains_key(node));
+
+        if has_all_answers
+            && let Some(roll_call) = &mut self.roll_call
+            && roll_call.is_complete()
+            && roll_call.is_outdated(now)
+        {
+            *roll_call = RollCall::new(now);
+        }
+        let knows_all_nodes = self.roll_call.as_ref().is_none_or(RollCall::is_complete);
+
+        if has_all_answers && knows_all_nodes {
             // Each node must have recently confirmed that it has this node's next key. Discard old
             // confirmations only once every node has answered. Otherwise, a single silent node
             // would cause all other nodes to be asked again and again.
@@ -71,12 +109,15 @@ impl Rotation {
             self.next_question = now;
         }
 
+        if self.missing.is_empty() {
+            self.waiting_since = now;
+        }
         self.missing = reachable
             .into_iter()
             .filter(|node| !self.answers.contains_key(node))
             .cloned()
             .collect();
-        if self.missing.is_empty() {
+        if self.missing.is_empty() && knows_all_nodes {
             return RotationStep::Switch;
         }
 
@@ -97,9 +138,15 @@ impl Rotation {
     }
 
     /// Returns the nodes that hold up the key rotation because they have not confirmed installing
-    /// this node's next key. No nodes are reported during the first two seconds.
+    /// this node's next key. No nodes are reported during the first two seconds of a wait.
     pub fn waits_for(&self, now: Instant) -> impl Iterator<Item = &NodeRef> {
-        let is_overdue = now - self.started >= ANSWER_LIFETIME;
+        let is_overdue = now - self.waiting_since >= ANSWER_LIFETIME;
         is_overdue.then_some(&self.missing).into_iter().flatten()
+    }
+
+    /// Returns the clusters that have held up the roll call for several minutes.
+    pub fn waits_for_clusters(&self, now: Instant) -> impl Iterator<Item = &ClusterName> {
+        let roll_call = self.roll_call.iter();
+        roll_call.flat_map(move |roll_call| roll_call.overdue_clusters(now))
     }
 }

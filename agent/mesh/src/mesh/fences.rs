@@ -8,6 +8,7 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use imbl::OrdMap;
 use landbridge_bpf_maps::{Address, NOT_WITHDRAWN};
 use landbridge_kvstore_schema::{
     ClusterName, Confirmations, Epoch, IpOrPrefix, IpPrefix, LandbridgeRecord as _, NamespacedName,
@@ -17,7 +18,7 @@ use landbridge_kvstore_schema::{
 use super::Mesh;
 use super::other_cni::OtherCni;
 use super::withdrawals::Withdrawals;
-use crate::{ApplyError, MeshNode, NodeRef, Problem};
+use crate::{ApplyError, EpochProgress, MeshNode, NodeRef, Problem};
 
 /// Tracks positions (epochs) in each cluster's stream of store updates, in order to find the nodes
 /// that have not yet learned that a local pod reuses an IP address.
@@ -26,7 +27,7 @@ pub(super) struct Epochs {
     own: Epoch,
     of_peers: BTreeMap<ClusterName, u64>,
     /// For each cluster, how far its nodes have applied this cluster's stream of record changes.
-    confirmations: BTreeMap<ClusterName, Confirmations>,
+    confirmations: OrdMap<ClusterName, Confirmations>,
     /// For each local pod, the version of this cluster's state that other nodes must have applied,
     /// so that they do not mistake the pod for an earlier pod with the same IP. See
     /// [`Mesh::set_required_epochs`].
@@ -121,6 +122,14 @@ impl Mesh {
             epochs.insert(self.local.cluster.clone(), self.epochs.own.number);
         }
         epochs
+    }
+
+    /// Returns how far the nodes of the mesh have applied this cluster's records.
+    pub fn epoch_progress(&self) -> EpochProgress {
+        EpochProgress {
+            epoch: self.epochs.own.number,
+            confirmations: self.epochs.confirmations.clone(),
+        }
     }
 
     /// Returns the number of nodes in this cluster.

@@ -1,6 +1,7 @@
 //! The peers of the WireGuard device, and the moment of a new key.
 
 mod large_mesh;
+mod roll_call;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};

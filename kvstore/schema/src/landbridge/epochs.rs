@@ -67,6 +67,7 @@ pub struct NodeEpochs {
     pub applied: BTreeMap<ClusterName, u64>,
     /// After releasing a pod IP, the node asks its cluster to mark the stream of record changes
     /// with this epoch number. Any node that reaches the marker knows that the IP was released.
+    /// In a large mesh, a node also asks for an epoch after publishing its next WireGuard key.
     pub wanted: u64,
 }
 

@@ -217,7 +217,7 @@ pub struct EncryptionReport {
     /// The WireGuard sessions with each cluster whose encryption mode is not "off".
     pub clusters: BTreeMap<ClusterName, EncryptedPaths>,
     /// The first few nodes that have not yet confirmed the WireGuard key that this node is rotating
-    /// to, as `cluster/node`.
+    /// to, as `cluster/node`. A whole cluster is listed as "the nodes of CLUSTER".
     pub key_waits_for: Vec<String>,
     /// The first few of the node's links with border nodes that are down or lossy.
     #[serde(skip_serializing_if = "is_default")]

@@ -1,0 +1,155 @@
+//! Finds the agents in a large mesh that would miss a key rotation, without asking every node.
+//!
+//! The rotating node requests an *epoch* after its next key is published, and each cluster confirms
+//! that epoch for its nodes (`docs/decisions/0013-fences.md`). A node that has applied the epoch has
+//! the key and a running agent. The other nodes are *absent*, and the rotation asks them directly,
+//! as it asks all nodes in a small mesh.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+
+use imbl::OrdMap;
+use landbridge_kvstore_schema::{ClusterName, Confirmations};
+
+use super::EncryptionPlan;
+use crate::{NodeRef, Reachability};
+
+/// The number of absent nodes that are asked at the same time. Each needs a handshake.
+const MAX_ASKED_NODES: usize = 32;
+/// For how long a completed roll call counts. Agents may stop after they have confirmed the epoch.
+const LIFETIME: Duration = Duration::from_secs(10);
+/// The time after which a cluster is reported as holding up the rotation. The largest clusters need
+/// 100 s to pass on a request for an epoch, and as long to confirm an epoch.
+const PATIENCE: Duration = Duration::from_mins(5);
+
+/// How far the nodes of the mesh have applied the records of this cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct EpochProgress {
+    /// The number of this cluster's latest epoch.
+    pub epoch: u64,
+    /// The confirmations of each cluster. A cluster whose version has no epochs is missing.
+    pub confirmations: OrdMap<ClusterName, Confirmations>,
+}
+
+/// What a node knows about the mesh during a roll call.
+#[derive(Clone, Copy)]
+pub struct RollCallInputs<'a> {
+    pub this_node: &'a NodeRef,
+    /// A plan that has this node's next key as published.
+    pub plan: &'a EncryptionPlan,
+    /// `None` while the node cannot follow its store. It must be at least as recent as `plan`.
+    pub progress: Option<&'a EpochProgress>,
+    pub reachability: &'a Reachability,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct RollCall {
+    started_at: Instant,
+    /// The epoch that all nodes have to confirm, or `None` until it is chosen.
+    epoch: Option<u64>,
+    /// The clusters that have not confirmed the epoch, or that have too many absent nodes.
+    late_clusters: BTreeSet<ClusterName>,
+    /// When the last cluster has confirmed the epoch.
+    confirmed_at: Option<Instant>,
+}
+
+impl RollCall {
+    pub(super) const fn new(now: Instant) -> Self {
+        Self {
+            started_at: now,
+            epoch: None,
+            late_clusters: BTreeSet::new(),
+            confirmed_at: None,
+        }
+    }
+
+    pub(super) const fn epoch(&self) -> Option<u64> {
+        self.epoch
+    }
+
+    /// Evaluates the confirmations, and returns the absent nodes that have to be asked now.
+    pub(super) fn update(&mut self, now: Instant, inputs: &RollCallInputs<'_>) -> Vec<NodeRef> {
+        self.late_clusters.clear();
+        let Some(progress) = inputs.progress else {
+            self.late_clusters.insert(inputs.this_node.cluster.clone());
+            return Vec::new();
+        };
+        let epoch = *self.epoch.get_or_insert(progress.epoch.saturating_add(1));
+
+        let mut absent_nodes = Vec::new();
+        for (cluster, confirmations) in &progress.confirmations {
+            if !inputs.depends_on(cluster) {
+                continue;
+            }
+
+            if confirmations.epoch < epoch {
+                self.late_clusters.insert(cluster.clone());
+            } else {
+                absent_nodes.extend(inputs.absent_nodes(cluster, confirmations, epoch));
+            }
+        }
+
+        if self.late_clusters.is_empty() {
+            self.confirmed_at.get_or_insert(now);
+        }
+
+        // The further nodes get their turn when earlier ones catch up or turn out to be dead.
+        let further_nodes = absent_nodes.drain(MAX_ASKED_NODES.min(absent_nodes.len())..);
+        self.late_clusters
+            .extend(further_nodes.map(|node| node.cluster));
+        absent_nodes
+    }
+
+    /// Whether the last update has accounted for all nodes.
+    pub(super) fn is_complete(&self) -> bool {
+        self.confirmed_at.is_some() && self.late_clusters.is_empty()
+    }
+
+    pub(super) fn is_outdated(&self, now: Instant) -> bool {
+        self.confirmed_at.is_some_and(|time| now >= time + LIFETIME)
+    }
+
+    /// Returns the clusters that have held up the roll call for longer than is normal.
+    pub(super) fn overdue_clusters(&self, now: Instant) -> impl Iterator<Item = &ClusterName> {
+        let is_overdue = now >= self.started_at + PATIENCE;
+        is_overdue
+            .then_some(&self.late_clusters)
+            .into_iter()
+            .flatten()
+    }
+}
+
+impl RollCallInputs<'_> {
+    /// Whether a cluster has live nodes that need the key, but are not all asked directly.
+    fn depends_on(&self, cluster: &ClusterName) -> bool {
+        let plan = self.plan;
+        let first_node = plan.nodes.of_cluster(cluster).first();
+
+        first_node.is_some_and(|first| plan.is_required(&first.node.name))
+            && plan.sampling.applies_to(cluster, &self.this_node.cluster)
+            && !self.reachability.down_clusters.contains(cluster)
+    }
+
+    /// Returns the nodes of a cluster that have not reached `epoch`, and that may be alive.
+    fn absent_nodes(
+        &self,
+        cluster: &ClusterName,
+        confirmations: &Confirmations,
+        epoch: u64,
+    ) -> Vec<NodeRef> {
+        let mut nodes = Vec::new();
+        for (node, applied_epoch) in &confirmations.stalled {
+            let name = NodeRef {
+                cluster: cluster.clone(),
+                node: node.clone(),
+            };
+            let planned_node = self.plan.nodes.get(&name);
+            let can_be_asked = planned_node.is_some_and(|node| node.router.is_some());
+
+            if *applied_epoch < epoch && can_be_asked && self.reachability.is_reachable(&name) {
+                nodes.push(name);
+            }
+        }
+        nodes
+    }
+}
