@@ -35,28 +35,45 @@ pub(crate) struct PartialBatch {
 /// concurrently may be missed.
 pub(crate) fn read<K: Pod + Default, V: Pod + Default>(
     map: BorrowedFd<'_>,
-    visit: impl FnMut(K, V),
+    mut visit: impl FnMut(K, V),
 ) -> io::Result<()> {
-    read_batches(BPF_MAP_LOOKUP_BATCH, map, visit)
+    read_batches(BPF_MAP_LOOKUP_BATCH, map, 1, |key, values| {
+        visit(key, values[0]);
+    })
+}
+
+/// Calls `visit` once for every entry of a per-CPU array, with the values of all possible CPUs.
+pub(crate) fn read_per_cpu<V: Pod + Default>(
+    map: BorrowedFd<'_>,
+    visit: impl FnMut(u32, &[V]),
+) -> io::Result<()> {
+    // The kernel pads the value of each CPU to a multiple of 8 bytes.
+    const { assert!(size_of::<V>().is_multiple_of(8)) };
+
+    let cpu_count = aya::util::nr_cpus().map_err(|(_, error)| error)?;
+    read_batches(BPF_MAP_LOOKUP_BATCH, map, cpu_count.get() as usize, visit)
 }
 
 /// Deletes every entry of a hash map and passes the deleted entries to `visit`.
 pub(crate) fn drain<K: Pod + Default, V: Pod + Default>(
     map: BorrowedFd<'_>,
-    visit: impl FnMut(K, V),
+    mut visit: impl FnMut(K, V),
 ) -> io::Result<()> {
-    read_batches(BPF_MAP_LOOKUP_AND_DELETE_BATCH, map, visit)
+    read_batches(BPF_MAP_LOOKUP_AND_DELETE_BATCH, map, 1, |key, values| {
+        visit(key, values[0]);
+    })
 }
 
-/// Repeats the batch lookup `command` until the whole map has been read, and passes each key and
-/// value to `visit`.
+/// Repeats the batch lookup `command` until the whole map has been read, and passes each key to
+/// `visit` with its values. A per-CPU map has a value for each possible CPU, and other maps have one.
 fn read_batches<K: Pod + Default, V: Pod + Default>(
     command: libc::c_long,
     map: BorrowedFd<'_>,
-    mut visit: impl FnMut(K, V),
+    values_per_key: usize,
+    mut visit: impl FnMut(K, &[V]),
 ) -> io::Result<()> {
     let mut keys = vec![K::default(); BATCH_LEN];
-    let mut values = vec![V::default(); BATCH_LEN];
+    let mut values = vec![V::default(); BATCH_LEN * values_per_key];
 
     // The kernel returns a cursor from which the next call continues. Make room for both kinds of
     // cursor: a bucket number for a hash map, and a key for a trie.
@@ -91,8 +108,9 @@ fn read_batches<K: Pod + Default, V: Pod + Default>(
             Err(error) => return Err(error),
         };
 
-        for (key, value) in keys.iter().zip(&values).take(processed(&attributes)) {
-            visit(*key, *value);
+        let entries = keys.iter().zip(values.chunks_exact(values_per_key));
+        for (key, values) in entries.take(processed(&attributes)) {
+            visit(*key, values);
         }
         if is_last {
             return Ok(());

@@ -2,9 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
+use std::os::fd::AsFd as _;
 
 use aya::Ebpf;
-use aya::maps::{Array, Map, MapData, PerCpuArray};
+use aya::maps::{Array, IterableMap as _, Map, MapData, PerCpuArray};
 use landbridge_bpf_maps::{
     ALIASES_LEN, Address, AliasKey, AliasedNode, BlockEntry, BlockKey, CidrKey, ConnectionEntry,
     ConnectionKey, DSR_SENDERS_LEN, Direction, EXEMPTIONS_LEN, EXTERNAL_RANGES_LEN, Endpoint,
@@ -15,6 +16,7 @@ use landbridge_bpf_maps::{
     SourceKey, TrafficCount, metrics_index,
 };
 
+use crate::batch;
 use crate::cached_map::CachedMap;
 use crate::connections::Connections;
 use crate::error::{DatapathError, MapError};
@@ -382,12 +384,7 @@ impl DatapathMaps {
             .metrics
             .get(&index, 0)
             .map_err(MapError::reading(METRICS))?;
-        Ok(by_cpu
-            .iter()
-            .fold(TrafficCount::default(), |sum, count| TrafficCount {
-                packets: sum.packets + count.packets,
-                bytes: sum.bytes + count.bytes,
-            }))
+        Ok(total(&by_cpu))
     }
 
     /// Returns all non-zero packet and byte counters since the maps were created, summed over all
@@ -396,10 +393,16 @@ impl DatapathMaps {
     /// # Errors
     /// [`DatapathError::Map`] if the kernel refuses to read the map.
     pub fn counts(&self) -> Result<Vec<TrafficCounter>, DatapathError> {
+        let mut sums = vec![TrafficCount::default(); METRICS_LEN as usize];
+        batch::read_per_cpu(self.metrics.map().fd().as_fd(), |index, by_cpu| {
+            sums[index as usize] = total(by_cpu);
+        })
+        .map_err(|source| MapError::reading(METRICS)(source.into()))?;
+
         let mut counts = Vec::new();
         for reason in (0..=u8::MAX).map(Reason) {
             for direction in [Direction::Ingress, Direction::Egress] {
-                let sum = self.count(reason, direction)?;
+                let sum = sums[metrics_index(reason, direction) as usize];
                 if sum != TrafficCount::default() {
                     counts.push(TrafficCounter {
                         reason,
@@ -416,6 +419,13 @@ impl DatapathMaps {
 impl fmt::Debug for DatapathMaps {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("DatapathMaps").finish_non_exhaustive()
+    }
+}
+
+fn total(by_cpu: &[TrafficCount]) -> TrafficCount {
+    TrafficCount {
+        packets: by_cpu.iter().map(|count| count.packets).sum(),
+        bytes: by_cpu.iter().map(|count| count.bytes).sum(),
     }
 }
 
