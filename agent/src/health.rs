@@ -19,6 +19,7 @@ use std::future::poll_fn;
 use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::{Duration, Instant};
@@ -302,9 +303,11 @@ impl HealthProber {
     /// If the socket fails.
     async fn run(mut self, stop: CancellationToken) -> io::Result<()> {
         let mut next_tick = Instant::now();
-        // Whether sending probes and publishing results had to be postponed to `next_tick`, because
-        // the loop woke up before the minimum interval between two batches had passed.
+        // Whether publishing results had to be postponed to `next_tick`, because the loop woke up
+        // before the minimum interval between two batches had passed.
         let mut has_deferred_work = false;
+        // Setting a new timer for each reply would make the runtime wake itself up each time.
+        let mut timer = pin!(tokio::time::sleep_until(next_tick.into()));
 
         loop {
             let probe_deadline = self
@@ -316,6 +319,9 @@ impl HealthProber {
             } else {
                 probe_deadline.max(next_tick)
             };
+            if timer.is_elapsed() || timer.deadline() != wake_at.into() {
+                timer.as_mut().reset(wake_at.into());
+            }
 
             tokio::select! {
                 biased;
@@ -331,12 +337,13 @@ impl HealthProber {
                 Some((node, message)) = self.inputs.inquiries.receiver.recv() => {
                     self.send_inquiry(&node, &message);
                 }
-                () = tokio::time::sleep_until(wake_at.into()) => {}
+                () = &mut timer => {}
             }
 
             let now = Instant::now();
-            has_deferred_work = now < next_tick;
-            if has_deferred_work {
+            let is_too_early = now < next_tick;
+            has_deferred_work = is_too_early && self.must_publish();
+            if is_too_early {
                 continue;
             }
 
@@ -345,7 +352,9 @@ impl HealthProber {
 
             next_tick = now + TICK;
             self.send_due(now);
-            self.publish();
+            if self.must_publish() {
+                self.publish();
+            }
         }
     }
 
@@ -449,29 +458,39 @@ impl HealthProber {
         Ok(())
     }
 
-    /// Publishes the probe results if the probed nodes or their reachability have changed, or if the
-    /// prober has started or finished waiting for the first results of new nodes. Otherwise,
-    /// publishes once per `PATHS_INTERVAL` to refresh round-trip times.
-    fn publish(&mut self) {
-        let previous_health = self.health.borrow();
-        let settled = self.knows_nodes && self.prober.is_settled();
+    /// Whether the probe results have to be published: the probed nodes or their reachability have
+    /// changed, the prober has started or finished waiting for the first results of new nodes, or the
+    /// round-trip times are older than `PATHS_INTERVAL`.
+    fn must_publish(&self) -> bool {
         let is_due = self
             .published_at
             .is_none_or(|published_at| published_at.elapsed() >= PATHS_INTERVAL);
-        let has_new_reachability =
-            self.prober.reachability_changes() != self.published_reachability;
-        let has_new_targets = self.prober.target_changes() != self.published_targets
-            || (self.knows_nodes && previous_health.probed_nodes.is_none());
-        if !(is_due
-            || has_new_reachability
-            || has_new_targets
-            || previous_health.settled != settled)
-        {
-            return;
-        }
+
+        is_due
+            || self.has_new_reachability()
+            || self.has_new_targets()
+            || self.health.borrow().settled != self.is_settled()
+    }
+
+    const fn has_new_reachability(&self) -> bool {
+        self.prober.reachability_changes() != self.published_reachability
+    }
+
+    fn has_new_targets(&self) -> bool {
+        let is_first_list = self.knows_nodes && self.health.borrow().probed_nodes.is_none();
+        is_first_list || self.prober.target_changes() != self.published_targets
+    }
+
+    fn is_settled(&self) -> bool {
+        self.knows_nodes && self.prober.is_settled()
+    }
+
+    fn publish(&mut self) {
+        let has_new_targets = self.has_new_targets();
+        let previous_health = self.health.borrow();
 
         let mut reachability = Arc::clone(&previous_health.reachability);
-        if has_new_reachability {
+        if self.has_new_reachability() {
             reachability = Arc::new(self.prober.reachability());
             log_changes(&previous_health.reachability, &reachability);
         }
@@ -497,7 +516,7 @@ impl HealthProber {
             mtus: PathMtus::of(&paths),
             quality,
             paths,
-            settled,
+            settled: self.is_settled(),
         });
     }
 }
