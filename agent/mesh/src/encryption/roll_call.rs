@@ -5,7 +5,7 @@
 //! the key and a running agent. The other nodes are *absent*, and the rotation asks them directly,
 //! as it asks all nodes in a small mesh.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use imbl::OrdMap;
@@ -16,11 +16,17 @@ use crate::{NodeRef, Reachability};
 
 /// The number of absent nodes that are asked at the same time. Each needs a handshake.
 const MAX_ASKED_NODES: usize = 32;
+/// The number of absent nodes of one cluster that a rotation waits for. Each dead one stays in the
+/// prober's sweep, which a peer must not be able to fill.
+const MAX_AWAITED_NODES: usize = 128;
 /// For how long a completed roll call counts. Agents may stop after they have confirmed the epoch.
 const LIFETIME: Duration = Duration::from_secs(10);
 /// The time after which a cluster is reported as holding up the rotation. The largest clusters need
 /// 100 s to pass on a request for an epoch, and as long to confirm an epoch.
 const PATIENCE: Duration = Duration::from_mins(5);
+/// After this long, only the nodes with a session count in a cluster that has not confirmed the
+/// epoch. Its confirmations may never come, and the key would then never be replaced.
+const TIMEOUT: Duration = Duration::from_mins(15);
 
 /// How far the nodes of the mesh have applied the records of this cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,6 +57,11 @@ pub(super) struct RollCall {
     late_clusters: BTreeSet<ClusterName>,
     /// When the last cluster has confirmed the epoch.
     confirmed_at: Option<Instant>,
+    /// The absent nodes that were asked, by cluster.
+    asked_nodes: BTreeMap<ClusterName, BTreeSet<NodeRef>>,
+    /// Those of them that have answered. They have a session, so asking them again is cheap.
+    answering_nodes: BTreeSet<NodeRef>,
+    is_repeated: bool,
 }
 
 impl RollCall {
@@ -60,6 +71,9 @@ impl RollCall {
             epoch: None,
             late_clusters: BTreeSet::new(),
             confirmed_at: None,
+            asked_nodes: BTreeMap::new(),
+            answering_nodes: BTreeSet::new(),
+            is_repeated: false,
         }
     }
 
@@ -82,10 +96,10 @@ impl RollCall {
                 continue;
             }
 
-            if confirmations.epoch < epoch {
-                self.late_clusters.insert(cluster.clone());
-            } else {
+            if confirmations.epoch >= epoch {
                 absent_nodes.extend(inputs.absent_nodes(cluster, confirmations, epoch));
+            } else if now < self.started_at + TIMEOUT {
+                self.late_clusters.insert(cluster.clone());
             }
         }
 
@@ -93,11 +107,39 @@ impl RollCall {
             self.confirmed_at.get_or_insert(now);
         }
 
-        // The further nodes get their turn when earlier ones catch up or turn out to be dead.
-        let further_nodes = absent_nodes.drain(MAX_ASKED_NODES.min(absent_nodes.len())..);
-        self.late_clusters
-            .extend(further_nodes.map(|node| node.cluster));
+        self.take_turns(absent_nodes)
+    }
+
+    /// Returns those of the `absent_nodes` whose turn it is. The others get theirs when earlier ones
+    /// answer, catch up or turn out to be dead.
+    fn take_turns(&mut self, mut absent_nodes: Vec<NodeRef>) -> Vec<NodeRef> {
+        let mut silent_count = 0;
+
+        absent_nodes.retain(|node| {
+            let asked_nodes = self.asked_nodes.entry(node.cluster.clone()).or_default();
+            if self.answering_nodes.contains(node) {
+                return true;
+            }
+            if asked_nodes.len() >= MAX_AWAITED_NODES && !asked_nodes.contains(node) {
+                return false;
+            }
+            if silent_count == MAX_ASKED_NODES {
+                self.late_clusters.insert(node.cluster.clone());
+                return false;
+            }
+
+            silent_count += 1;
+            asked_nodes.insert(node.clone());
+            true
+        });
         absent_nodes
+    }
+
+    pub(super) fn note_answer(&mut self, node: &NodeRef) {
+        let asked_nodes = self.asked_nodes.get(&node.cluster);
+        if asked_nodes.is_some_and(|nodes| nodes.contains(node)) {
+            self.answering_nodes.insert(node.clone());
+        }
     }
 
     /// Whether the last update has accounted for all nodes.
@@ -105,8 +147,15 @@ impl RollCall {
         self.confirmed_at.is_some() && self.late_clusters.is_empty()
     }
 
-    pub(super) fn is_outdated(&self, now: Instant) -> bool {
-        self.confirmed_at.is_some_and(|time| now >= time + LIFETIME)
+    /// Starts over with a new epoch if the confirmations are old. That happens only once, because a
+    /// very large mesh has a slow node in most rounds.
+    pub(super) fn repeat_if_outdated(&mut self, now: Instant) {
+        let is_outdated = self.confirmed_at.is_some_and(|time| now >= time + LIFETIME);
+        if is_outdated && !self.is_repeated {
+            self.is_repeated = true;
+            self.epoch = None;
+            self.confirmed_at = None;
+        }
     }
 
     /// Returns the clusters that have held up the roll call for longer than is normal.
@@ -123,7 +172,8 @@ impl RollCallInputs<'_> {
     /// Whether a cluster has live nodes that need the key, but are not all asked directly.
     fn depends_on(&self, cluster: &ClusterName) -> bool {
         let plan = self.plan;
-        let first_node = plan.nodes.of_cluster(cluster).first();
+        let mut nodes = plan.nodes.of_cluster(cluster).iter();
+        let first_node = nodes.find(|node| node.router.is_some());
 
         first_node.is_some_and(|first| plan.is_required(&first.node.name))
             && plan.sampling.applies_to(cluster, &self.this_node.cluster)

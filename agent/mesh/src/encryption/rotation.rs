@@ -78,6 +78,9 @@ impl Rotation {
     }
 
     pub fn on_answer(&mut self, now: Instant, node: NodeRef) {
+        if let Some(roll_call) = &mut self.roll_call {
+            roll_call.note_answer(&node);
+        }
         self.answers.insert(node, now);
     }
 
@@ -94,9 +97,8 @@ impl Rotation {
         if has_all_answers
             && let Some(roll_call) = &mut self.roll_call
             && roll_call.is_complete()
-            && roll_call.is_outdated(now)
         {
-            *roll_call = RollCall::new(now);
+            roll_call.repeat_if_outdated(now);
         }
         let knows_all_nodes = self.roll_call.as_ref().is_none_or(RollCall::is_complete);
 

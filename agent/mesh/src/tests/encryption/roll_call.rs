@@ -26,7 +26,7 @@ impl RotatingNode {
     fn new() -> Self {
         let mut node = Node::new();
         node.plan.sampling.peers = true;
-        for number in 1..=100 {
+        for number in 1..=200 {
             let other = format!("b{number}");
             node.publish(&other, &[number]);
 
@@ -98,8 +98,50 @@ fn a_key_waits_for_a_node_without_a_session_whose_agent_is_down() {
     assert!(!node.switches_after(1));
     assert_eq!(node.rotation.wanted_epoch(), Some(EPOCH + 2));
 
+    // The roll call is repeated only once, however long it takes.
+    node.confirm(EPOCH + 2, &[name("b60")]);
+    assert!(!node.switches_after(1));
     node.confirm(EPOCH + 2, &[]);
+    assert!(node.switches_after(60));
+}
+
+#[test]
+fn absent_nodes_that_answer_make_room_for_the_others() {
+    let mut node = RotatingNode::new();
+    node.switches_after(0);
+    let stalled_nodes: Vec<_> = (2..=100).map(|it| name(&format!("b{it}"))).collect();
+    node.confirm(EPOCH + 1, &stalled_nodes);
+
+    for _ in 0..4 {
+        assert!(!node.switches_after(0));
+        for asked_node in node.asked_nodes.clone() {
+            node.rotation.on_answer(node.now, asked_node);
+        }
+    }
+    assert!(node.switches_after(0));
+}
+
+#[test]
+fn a_peer_cannot_have_all_its_nodes_probed() {
+    let mut node = RotatingNode::new();
+    node.switches_after(0);
+    let stalled_nodes: Vec<_> = (2..=200).map(|it| name(&format!("b{it}"))).collect();
+    node.confirm(EPOCH + 1, &stalled_nodes);
+
+    for _ in 0..4 {
+        assert!(!node.switches_after(1));
+        let silent_nodes = node.asked_nodes.iter().filter(|it| **it != name("b1"));
+        node.reachability.unreachable.extend(silent_nodes.cloned());
+    }
     assert!(node.switches_after(1));
+    assert_eq!(node.reachability.unreachable.len(), 128);
+}
+
+#[test]
+fn a_key_changes_at_last_although_a_cluster_confirms_nothing() {
+    let mut node = RotatingNode::new();
+    assert!(!node.switches_after(0));
+    assert!(node.switches_after(15 * 60));
 }
 
 #[test]
