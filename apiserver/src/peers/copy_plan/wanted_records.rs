@@ -4,9 +4,12 @@ use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{ANY_CLUSTER, ClusterName, ObjectName, RecordSelection, Topic};
 
-/// A peer is copied completely once this many of its namespaces and single pods are wanted. Each
-/// further one would change its `PartialCopy`, which every node reads.
+/// A peer is copied completely once this many of its namespaces, or of its single pods, are wanted.
+/// Each further one would change its `PartialCopy`, which every node reads.
 const MAX_TOPICS_OF_PEER: usize = 1024;
+/// So many peers may be copied completely because of single pods. In other peers, the further pods
+/// are ignored. A pod that scans the mesh must not fill the store.
+const MAX_BUSY_PEERS: usize = 4;
 /// All peers are copied completely once this many namespaces are wanted from all of them.
 const MAX_TOPICS_OF_MESH: usize = 2048;
 /// So many topics with names of the maximum length still fit into one [`RecordSelection`].
@@ -16,8 +19,12 @@ const TOPICS_PER_ADDITION: usize = 2000;
 #[derive(Clone, Debug, Default)]
 pub(super) struct WantedRecords {
     selection: RecordSelection,
-    /// The number of topics that were added for each cluster, and for [`ANY_CLUSTER`].
-    topic_counts: BTreeMap<String, usize>,
+    /// The number of namespaces that were added for each cluster, and for [`ANY_CLUSTER`].
+    namespace_counts: BTreeMap<String, usize>,
+    /// The number of single pods that were added for each peer.
+    pod_counts: BTreeMap<String, usize>,
+    /// The number of peers that are wanted completely because of their single pods.
+    busy_peer_count: usize,
     /// What `selection` has gained since the last [`Self::take_additions`].
     additions: RecordSelection,
 }
@@ -42,6 +49,7 @@ impl WantedRecords {
                 || ClusterName::new(cluster).is_ok_and(|name| is_peer(&name));
             let is_valid_topic = match &topic {
                 Topic::Namespace(name) => ObjectName::new(name).is_ok(),
+                Topic::PodAt(_) => cluster != ANY_CLUSTER,
                 _ => true,
             };
             if is_known_cluster && is_valid_topic {
@@ -68,8 +76,21 @@ impl WantedRecords {
             ANY_CLUSTER => MAX_TOPICS_OF_MESH,
             _ => MAX_TOPICS_OF_PEER,
         };
-        let count = self.topic_counts.entry(cluster.to_owned()).or_default();
+        let is_pod = matches!(topic, Topic::PodAt(_));
+        let counts = if is_pod {
+            &mut self.pod_counts
+        } else {
+            &mut self.namespace_counts
+        };
+        let count = counts.entry(cluster.to_owned()).or_default();
         *count += 1;
+
+        if is_pod && *count > limit {
+            if self.busy_peer_count == MAX_BUSY_PEERS {
+                return;
+            }
+            self.busy_peer_count += 1;
+        }
 
         let topic = if *count > limit { Topic::All } else { topic };
         self.selection.insert(cluster, topic.borrowed());
@@ -137,6 +158,19 @@ mod tests {
         let mut expected = pods("lyon", MAX_TOPICS_OF_PEER);
         expected.insert("nice", Topic::All);
         assert_eq!(wanted.into_selection(), expected);
+    }
+
+    #[test]
+    fn a_scan_of_the_mesh_gets_only_a_few_peers_copied_completely() {
+        let peers: Vec<_> = (0..20).map(|number| format!("peer-{number}")).collect();
+        let mut wanted = WantedRecords::default();
+        for peer in &peers {
+            wanted.add(&pods(peer, 2 * MAX_TOPICS_OF_PEER), is_peer);
+        }
+
+        let selection = wanted.into_selection();
+        let complete_peers = peers.iter().filter(|peer| selection.has(peer, &Topic::All));
+        assert_eq!(complete_peers.count(), MAX_BUSY_PEERS);
     }
 
     #[test]
