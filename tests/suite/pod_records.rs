@@ -250,6 +250,9 @@ fn status_says_when_a_policy_lacks_the_pods_of_an_unreachable_peer(mesh: &mut Me
     wait_until("the problem", || has_problem(mesh));
     assert!(!client_a1_reaches(mesh, "web-b1"), "the policy applies");
 
+    let answer = why(mesh, "a/shop/client-a1", "10.2.1.204:80");
+    assert!(answer.contains("cannot connect"), "{answer}");
+
     mesh.b.restart_replica("b1").unwrap();
     wait_until("the problem to be gone", || !has_problem(mesh));
 

@@ -207,7 +207,10 @@ The initial sync takes less than a second. If the problem persists, check the ag
 
     NODE_OBJECTS "M0309" Nodes "agents can use all objects"
     "The agent received a record or object that it cannot apply. The message identifies it and
-describes the impact. If it names a full BPF map, raise the size of that map."
+describes the impact. If it names a full BPF map, raise the size of that map.
+
+In a large mesh, the agent may also lack records of other clusters that it needs. That ends when
+`clusterctl peers` shows those clusters as synced."
 
     UNKNOWN_NODE "M0310" Nodes "all agents belong to a node of the cluster"
     "An agent reports a node name that does not exist in the cluster, so other nodes do not know

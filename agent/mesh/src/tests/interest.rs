@@ -1289,3 +1289,17 @@ fn a_pod_that_the_store_has_not_copied_does_not_count_as_deleted() {
     node.settle();
     assert!(is_deleted(&node));
 }
+
+#[test]
+fn a_node_that_reads_all_records_notices_a_partial_copy() {
+    for (pod_records, is_mismatch) in [(PodRecords::All, true), (PodRecords::Needed, false)] {
+        let mut node = Node::new(pod_records);
+        assert!(!node.mesh.expects_complete_copies_in_vain());
+
+        node.put((
+            PartialCopy::key(&cluster("b")),
+            PartialCopy::default().encode(),
+        ));
+        assert_eq!(node.mesh.expects_complete_copies_in_vain(), is_mismatch);
+    }
+}

@@ -18,8 +18,9 @@ use crate::datapath::view::Query;
 
 /// How long changed policies and new pods wait for their records while the store sends none.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(15);
-/// How long an operator's question waits for the records of the pods that it concerns.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long an operator's question waits for the records of the pods that it concerns. The
+/// apiserver gives up on the agent after 3 s.
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long flows wait for the names of pods. Further events stay in the kernel's buffer meanwhile.
 const FLOW_TIMEOUT: Duration = Duration::from_millis(200);
 /// How many queries may wait. Further queries are answered from the records that the node has.
@@ -141,13 +142,14 @@ impl Reconciler {
 
         let now = Instant::now();
         let records = query.records(self.state());
-        let is_missing = !self.mesh.has_looked_up(&records);
+        let is_missing = !self.mesh.has_records(&records);
         let timeout = match &query {
             Query::Names { .. } => self.look_up_flows(&records, now).then_some(FLOW_TIMEOUT),
             // Connections to lost nodes have to be closed without delay.
             Query::StaleConnections { .. } => {
                 self.mesh.look_up(&records);
-                self.record_waits.socket_check = is_missing.then(|| records.clone());
+                let is_complete = self.mesh.has_looked_up(&records);
+                self.record_waits.socket_check = (!is_complete).then(|| records.clone());
                 None
             }
             _ => {
@@ -170,8 +172,14 @@ impl Reconciler {
         }
     }
 
-    /// Reports that policies or services need records of peers whose stores are unreachable.
+    /// Reports that the node needs records which the store cannot or will not fetch from peers.
     pub(super) fn missing_records_problem(&self) -> Option<Problem> {
+        if self.mesh.expects_complete_copies_in_vain() {
+            let text = "the node expects all records of other clusters, but the apiserver copies only some, so flows \
+                        and `why` miss pods: give agents and apiservers the same --pod-records";
+            return Some(Problem::new(&checks::NODE_OBJECTS, text.to_owned()));
+        }
+
         let peers = self.mesh.peers_with_missing_records();
         let (first, others) = peers.split_first()?;
 
@@ -180,8 +188,8 @@ impl Reconciler {
             count => format!("cluster {first} and {count} more"),
         };
         let text = format!(
-            "new policies or services need records of {clusters} that cannot be fetched, so they allow no connections \
-             with its pods yet: see `clusterctl peers` for why its store is unreachable"
+            "new policies or services need records of {clusters} that cannot be fetched, so allow rules may miss its \
+             pods, and deny rules may block more of them: see `clusterctl peers` for why its store is unreachable"
         );
         Some(Problem::new(&checks::NODE_OBJECTS, text))
     }
@@ -306,13 +314,13 @@ impl Reconciler {
     /// Whether a query can be answered. If the pods that it has waited for have identities that the
     /// node does not know, it goes on to wait for these.
     fn has_all_records(&mut self, waiting: &mut WaitingQuery) -> bool {
-        if self.is_dirty || !self.mesh.has_looked_up(&waiting.records) {
+        if self.is_dirty || !self.mesh.has_records(&waiting.records) {
             return false;
         }
 
         waiting.records = waiting.query.records(self.state());
         self.mesh.look_up(&waiting.records);
-        self.mesh.has_looked_up(&waiting.records)
+        self.mesh.has_records(&waiting.records)
     }
 }
 

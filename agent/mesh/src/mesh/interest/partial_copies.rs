@@ -24,6 +24,11 @@ impl Mesh {
             .collect()
     }
 
+    /// Whether this node reads all records, although the store copies only what nodes select.
+    pub fn expects_complete_copies_in_vain(&self) -> bool {
+        !self.interest.partial_copies.is_empty() && !self.should_select_records()
+    }
+
     /// Applies a change of a peer's [`PartialCopy`]. If it cannot be read, nothing counts as copied.
     pub(in crate::mesh) fn apply_partial_copy(
         &mut self,
