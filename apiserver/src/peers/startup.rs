@@ -68,14 +68,16 @@ pub(crate) fn start(
     tasks.spawn_cancellable("tunnels", tunnels.clone().accept(connections, rules));
 
     // Agents that read peers directly, or through an external etcd, do not say what they need.
-    let watched = cluster.store.watched_selections();
-    let partial_copying = watched
-        .filter(|_| !args.direct_peers)
-        .map(|watched| PartialCopying {
-            mode: args.pod_records,
-            store: cluster.store.client().clone(),
-            watched,
-        });
+    let watched = if args.direct_peers {
+        None
+    } else {
+        cluster.store.watched_selections()
+    };
+    let partial_copying = watched.map(|watched| PartialCopying {
+        mode: args.pod_records,
+        store: cluster.store.client().clone(),
+        watched,
+    });
 
     let context = PeersContext {
         tunnels: tunnels.clone(),

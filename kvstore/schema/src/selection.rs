@@ -111,7 +111,7 @@ impl RecordSelection {
         clusters.flat_map(|(cluster, topics)| topics.iter().map(|topic| (cluster.as_str(), topic)))
     }
 
-    /// Returns the topics that are selected in `cluster`, including those of [`ANY_CLUSTER`].
+    /// Returns the topics that are selected in `cluster`, including the topics of [`ANY_CLUSTER`].
     pub fn topics_of(&self, cluster: &str) -> impl Iterator<Item = &Topic<'static>> {
         self.sets_of(cluster).flat_map(Topics::iter)
     }

@@ -88,7 +88,7 @@ impl NewSelections {
 
 impl Drop for SelectionRegistration {
     fn drop(&mut self) {
-        // Nobody has to be woken, because readers only look for new selections.
+        // A removal does not notify the readers, because they only look for new selections.
         self.selections.0.send_if_modified(|watches| {
             watches.by_id.remove(&self.id);
             false

@@ -59,7 +59,7 @@ pub(super) struct RollCall {
     confirmed_at: Option<Instant>,
     /// The absent nodes that were asked, by cluster.
     asked_nodes: BTreeMap<ClusterName, BTreeSet<NodeRef>>,
-    /// Those of them that have answered. They have a session, so asking them again is cheap.
+    /// The asked nodes that have answered. These nodes have a session, so another question is cheap.
     answering_nodes: BTreeSet<NodeRef>,
     is_repeated: bool,
 }
@@ -110,7 +110,7 @@ impl RollCall {
         self.take_turns(absent_nodes)
     }
 
-    /// Returns those of the `absent_nodes` whose turn it is. The others get theirs when earlier ones
+    /// Returns the absent nodes to ask now. The remaining nodes are asked when earlier nodes
     /// answer, catch up or turn out to be dead.
     fn take_turns(&mut self, mut absent_nodes: Vec<NodeRef>) -> Vec<NodeRef> {
         let mut silent_count = 0;

@@ -22,8 +22,8 @@ const MAX_FOUND_NAMESPACES: usize = 2048;
 /// The maximum size of a requested selection. It leaves room for what the feed adds.
 const MAX_REQUEST_SIZE: usize = RecordSelection::MAX_SIZE - 1000;
 
-/// The pods and services that this cluster wants from its peers, besides those of the namespaces
-/// from which a peer exports services.
+/// The pods and services that this cluster wants from its peers. The namespaces from which a
+/// peer exports services are always copied in addition.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CopyPlan {
     pub records: RecordSelection,
