@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_kvstore_client::{Feed, FeedEvent, KvClient, Write};
-use landbridge_kvstore_schema::RecordSelection;
+use landbridge_kvstore_schema::{Layout, RecordSelection};
 use tokio::sync::{mpsc, watch};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep_until};
@@ -23,7 +23,7 @@ use self::kept_records::KeptRecords;
 use super::journal::Journal;
 
 /// The prefix of the records that the apiserver has copied from other clusters.
-pub(crate) const CACHE_PREFIX: &str = "cilium/cache/";
+pub(crate) const CACHE_PREFIX: &str = Layout::Cache.prefix();
 
 /// The store prefixes that the agent reads. They deliberately exclude the health reports of other
 /// nodes, because each node runs its own probes.

@@ -4,13 +4,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use landbridge_kvstore_schema::RecordSelection;
+use landbridge_kvstore_schema::{Layout, RecordSelection};
 use landbridge_kvstore_store::KeyRange;
 use tokio::sync::watch;
 
 /// The prefix of the copies of other clusters' records. Peers may not read it, so their selections
 /// among this cluster's own records do not count.
-const CACHE_PREFIX: &[u8] = b"cilium/cache/";
+const CACHE_PREFIX: &[u8] = Layout::Cache.prefix().as_bytes();
 
 /// The selections of the open watches on the copies of other clusters. Clones share their state.
 #[derive(Clone, Debug, Default)]

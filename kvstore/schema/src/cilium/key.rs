@@ -193,7 +193,8 @@ pub enum Layout {
 }
 
 impl Layout {
-    const fn prefix(self) -> &'static str {
+    /// Returns the prefix of all keys in this layout, such as `cilium/cache/`.
+    pub const fn prefix(self) -> &'static str {
         match self {
             Self::State => "cilium/state/",
             Self::Cache => "cilium/cache/",
