@@ -31,9 +31,10 @@ const LABELS_PER_SERVICE: usize = 30;
 
 /// Makes cluster a lose its watch on the store of cluster b, and waits until it has begun to list the records again.
 pub(super) fn start_relist(scene: &Scene) -> Result<()> {
+    copy_first_service(scene)?;
     tenant::change_store_blackhole(scene, "add")?;
 
-    let revision = create_services(scene, 0..SERVICE_COUNT)?;
+    let revision = create_services(scene, 1..SERVICE_COUNT)?;
     etcdctl(scene, Backend::B, &format!("compact {revision}"))?;
     wait_until_stale(scene)?;
 
@@ -63,17 +64,18 @@ pub(super) fn wait_for_relist(scene: &Scene) -> Result<()> {
 
 /// Creates services in cluster b faster than the link can carry them, and waits until cluster a has noticed that it is behind.
 pub(super) fn start_backlog(scene: &Scene) -> Result<()> {
+    copy_first_service(scene)?;
     limit_store_bandwidth(scene)?;
 
     // A delay shows only when a message arrives, so the services must not all travel in one message.
     for batch in 0..BATCH_COUNT {
-        let first_number = batch * BATCH_SERVICES;
+        let first_number = 1 + batch * BATCH_SERVICES;
         create_services(scene, first_number..first_number + BATCH_SERVICES)?;
     }
     wait_for_status(scene, &["cluster b is syncing", "s late"])?;
 
     // The remaining services keep the link busy for minutes.
-    create_services(scene, BATCH_COUNT * BATCH_SERVICES..SERVICE_COUNT)?;
+    create_services(scene, 1 + BATCH_COUNT * BATCH_SERVICES..SERVICE_COUNT)?;
     wait_until_stale(scene)?;
     wait_for_status(scene, BACKLOG_WORDS)
 }
@@ -91,6 +93,26 @@ pub(super) fn end_backlog(scene: &Scene) -> Result<()> {
 /// Waits until cluster a has told its agents to avoid cluster b.
 fn wait_until_stale(scene: &Scene) -> Result<()> {
     wait_for_keys(scene, Backend::A, STALE_PEER_KEY, 1).map(drop)
+}
+
+/// Creates the first large service, and waits until cluster a has copied it. In a large mesh, cluster a
+/// reads the services of that namespace only because a policy names the namespace.
+fn copy_first_service(scene: &Scene) -> Result<()> {
+    let peer = json!({"matchLabels": {
+        "io.kubernetes.pod.namespace": NAMESPACE,
+        "io.cilium.k8s.policy.cluster": "b",
+    }});
+    let policy = json!({
+        "apiVersion": "cilium.io/v2",
+        "kind": "CiliumNetworkPolicy",
+        "metadata": {"namespace": NAMESPACE, "name": "from-cluster-b"},
+        "spec": {"endpointSelector": {}, "ingress": [{"fromEndpoints": [peer]}]},
+    });
+    let cluster = scene.cluster(Backend::A);
+    cluster.apply("from-cluster-b", &manifests::file(&[policy]))?;
+
+    create_services(scene, 0..1)?;
+    wait_for_services(scene, Backend::A, "cache", 1).map(drop)
 }
 
 /// Creates the next large services in cluster b. Returns the revision of its store once they are published.
