@@ -35,7 +35,7 @@ pub struct ServeArgs {
     #[command(flatten)]
     pub store: StoreArgs,
     #[command(flatten)]
-    peers: PeerArgs,
+    pub peers: PeerArgs,
     #[command(flatten)]
     issuer: IssuerArgs,
     #[command(flatten)]

@@ -101,7 +101,8 @@ impl MetricSources {
             .collect();
         let peers = states.iter().map(|(name, state)| (*name, state));
 
-        let usages = limits::usage_of(self.max_clusters, peers);
+        let store_size = self.store_space.borrow().usage();
+        let usages = limits::usage_of(self.max_clusters, store_size, peers);
         let samples = usages.iter().map(|entry| {
             let peer = entry.peer.map_or_default(ToString::to_string);
             let labels = [("limit", entry.limit.to_owned()), ("peer", peer)];
@@ -109,7 +110,7 @@ impl MetricSources {
         });
 
         let name = "landbridge_apiserver_limit_usage_ratio";
-        let help = "Share of a limit that connected clusters use. The peer label is empty for the number of peers";
+        let help = "Share of a limit that connected clusters use. The peer label is empty for limits of all peers together";
         encode_samples(encoder, name, help, None, samples)
     }
 

@@ -523,6 +523,7 @@ impl PeerWatchers {
                     destination: self.context.local_store.clone(),
                     rules: rules_receiver,
                     plan: self.planner.subscribe(),
+                    budget: self.planner.budget(),
                     may_write: self.may_write.subscribe(),
                     state: state_sender,
                     claimed_nodes: claimed_sender,

@@ -37,6 +37,7 @@ use std::time::{Duration, SystemTime};
 use anyhow::{Context, bail, ensure};
 use landbridge_daemon::{Tasks, chain};
 use landbridge_kvstore_client::{ClientOptions, KeyValue, KvClient};
+use landbridge_kvstore_peers::watcher::CopyBudget;
 use landbridge_kvstore_schema::{
     ClientKey, ClientTraffic, ClusterName, Drains, Grantee, Invite, Keyspace, Kind,
     LandbridgeRecord, Node, ObjectName, Origin, Peer, RecordName,
@@ -306,6 +307,16 @@ impl LocalStore {
     pub fn watched_selections(&self) -> Option<WatchedSelections> {
         let counters = self.server.as_ref()?.watch_counters();
         Some(counters.selections().clone())
+    }
+
+    /// Returns a budget for the partial copies of peers, which follows the size of the embedded store.
+    pub fn copy_budget(&self) -> CopyBudget {
+        let Some(server) = &self.server else {
+            return CopyBudget::unlimited();
+        };
+
+        let engine = server.engine().clone();
+        CopyBudget::new(move || StoreSpace::of(&engine).usage())
     }
 
     /// The connections at the store's port that are for [tunnels](crate::peers::tunnel).

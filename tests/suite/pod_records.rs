@@ -96,6 +96,7 @@ fn clusters_copy_the_pods_that_their_policies_services_and_nodes_need() {
 
     a_question_on_any_node_fetches_a_pod(&mesh);
     a_policy_fetches_its_pods_before_any_node_needs_them(&mesh);
+    the_copy_stays_when_another_replica_takes_over(&mut mesh);
     the_copy_stays_while_the_apiservers_restart(&mut mesh);
     no_request_fails_while_the_reader_rebuilds_its_store(&mut mesh);
     status_says_when_a_policy_lacks_the_pods_of_an_unreachable_peer(&mut mesh);
@@ -180,6 +181,32 @@ fn a_policy_fetches_its_pods_before_any_node_needs_them(mesh: &Mesh) {
     wait_until("the policy's pods", || {
         copied_namespaces(mesh) == ["asked", "named", "allowed"]
     });
+}
+
+fn the_copy_stays_when_another_replica_takes_over(mesh: &mut Mesh) {
+    let copies_before = copies_with_revisions(mesh);
+    let first = wait_until("a replica to publish", || publisher_of_a(mesh));
+
+    mesh.a.kill_replica(&first).unwrap();
+    wait_until("another replica to publish", || {
+        publisher_of_a(mesh).is_some_and(|publisher| publisher != first)
+    });
+    mesh.a.restart_replica(&first).unwrap();
+
+    declare_pod(&mesh.b, "shop", "10.2.1.98");
+    wait_until("the new publisher to follow cluster b", || {
+        is_copied_to_a(mesh, "10.2.1.98")
+    });
+    assert_eq!(copies_with_revisions(mesh), copies_before);
+}
+
+/// Returns the name of the replica that writes the records of cluster a.
+fn publisher_of_a(mesh: &Mesh) -> Option<String> {
+    let status = mesh.status("a").ok()?;
+    let mut replicas = status["replicas"].as_array()?.iter();
+    let publisher = replicas.find(|replica| replica["publisher"] == true)?;
+
+    Some(publisher["name"].as_str()?.to_owned())
 }
 
 /// The nodes have forgotten their questions, so only the store knows that they were asked.

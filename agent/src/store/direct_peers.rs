@@ -30,7 +30,7 @@ use landbridge_kvstore_peers::node_owners::NodeOwners;
 use landbridge_kvstore_peers::pace::Pace;
 use landbridge_kvstore_peers::shared_view::{SharedView, SharedWatcher};
 use landbridge_kvstore_peers::state::PeerState;
-use landbridge_kvstore_peers::watcher::{Destination, PeerWatcher, complete_copies};
+use landbridge_kvstore_peers::watcher::{CopyBudget, Destination, PeerWatcher, complete_copies};
 use landbridge_kvstore_schema::{
     Addresses, ClusterName, DirectPeer, LandbridgeRecord, cluster_of_config_key, store_name,
 };
@@ -483,6 +483,7 @@ impl DirectPeers {
             destination: updates.clone(),
             rules: rules.subscribe(),
             plan: complete_copies(),
+            budget: CopyBudget::unlimited(),
             may_write: may_write.subscribe(),
             state: state_sender,
             claimed_nodes: claimed_sender,

@@ -124,7 +124,8 @@ Run `clusterctl replace-ca CLUSTER` again. It resumes the rotation and lists the
 still use the old CA."
 
     STORE_SPACE "M0107" ControlPlane "the store has enough space"
-    "A full store rejects writes. Traffic continues with the last known state.
+    "A full store rejects writes. Traffic continues with the last known state. In a very large
+mesh, the store stops copying further pods of other clusters before it is full.
 
 Raise --store-size of all apiservers, delete objects that are no longer needed, or disconnect a
 cluster."

@@ -103,7 +103,7 @@ fn limit_warnings(snapshot: &StatusSnapshot) -> Vec<String> {
     let peers = snapshot.peers.iter();
     let states = peers.map(|(name, peer)| (name, &peer.state));
 
-    let usages = limits::usage_of(snapshot.id.max_clusters(), states);
+    let usages = limits::usage_of(snapshot.id.max_clusters(), snapshot.store_size, states);
     usages.iter().filter_map(LimitUsage::warning).collect()
 }
 

@@ -22,7 +22,7 @@ use std::time::Duration;
 use anyhow::bail;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{ClientError, KeyValue, KvClient, LeaseKeeper};
-use landbridge_kvstore_peers::watcher::{CopyPlan, CopyPlans};
+use landbridge_kvstore_peers::watcher::{CopyBudget, CopyPlan, CopyPlans};
 use landbridge_kvstore_schema::{Area, ClusterName, PartialCopy, Peer, RecordSelection, Selector};
 use landbridge_kvstore_server::WatchedSelections;
 use tokio::sync::watch;
@@ -68,6 +68,7 @@ pub struct PartialCopying {
     /// A client that can write without the publisher lock.
     pub store: KvClient,
     pub watched: WatchedSelections,
+    pub budget: CopyBudget,
 }
 
 /// Publishes the [`CopyPlan`], and owns the task that maintains it while copies are partial.
@@ -111,6 +112,11 @@ impl CopyPlanner {
 
     pub(super) fn subscribe(&self) -> CopyPlans {
         self.plan.subscribe()
+    }
+
+    pub(super) fn budget(&self) -> CopyBudget {
+        let copying = self.copying.as_ref();
+        copying.map_or_else(CopyBudget::unlimited, |copying| copying.budget.clone())
     }
 
     /// Switches between complete and partial copies. Call this before starting the watchers of new
@@ -263,8 +269,8 @@ impl Planning {
             };
 
             if trigger == Trigger::StandingNeeds {
-                let needed = self.standing_needs.collect(is_peer, &mut selectors);
-                wanted.add(&needed, is_peer);
+                self.standing_needs
+                    .collect(is_peer, &mut selectors, &mut wanted);
 
                 if !selectors.is_subset(&self.selectors) {
                     self.selectors = Arc::new(&selectors | &self.previous_selectors);
@@ -317,12 +323,11 @@ impl Planning {
             all.add(selection, is_peer);
         }
 
-        let plan = CopyPlan {
-            records: all.into_selection(),
-            selectors: Arc::clone(&self.selectors),
-        };
+        let plan = all.into_plan(Arc::clone(&self.selectors));
         let is_published = self.plan.borrow().as_ref().is_some_and(|published| {
-            Arc::ptr_eq(&published.selectors, &plan.selectors) && published.records == plan.records
+            Arc::ptr_eq(&published.selectors, &plan.selectors)
+                && published.records == plan.records
+                && published.whole_clusters == plan.whole_clusters
         });
         if !is_published {
             self.plan.send_replace(Some(Arc::new(plan)));

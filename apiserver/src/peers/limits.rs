@@ -1,7 +1,10 @@
 //! Measures how close the connected clusters are to the limits in `docs/scale.md`.
 
 use landbridge_kvstore_peers::state::PeerState;
-use landbridge_kvstore_schema::{ClusterName, MaxClusters, Usage};
+use landbridge_kvstore_schema::{ClusterName, Growth, MaxClusters, Usage};
+
+/// The name of the limit at which partial copies stop growing for broad policies.
+const PARTIAL_COPIES: &str = "bytes for partial copies";
 
 /// The use of one limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -27,14 +30,22 @@ impl LimitUsage<'_> {
                 "cluster {peer} publishes {used} {limit}, and more than {capacity} are refused; \
                  move new workloads to another cluster"
             ),
+            None if limit == PARTIAL_COPIES => format!(
+                "the store has {} MiB, and above {} MiB it copies no further pods for policies that select \
+                 any namespace of other clusters; raise --store-size of the apiservers",
+                used >> 20,
+                capacity >> 20
+            ),
             None => format!("{used} of at most {capacity} {limit} are connected"),
         })
     }
 }
 
-/// Returns the use of each limit that applies to `peers`.
+/// Returns the use of each limit that applies to `peers`. `store_size` has the size of the local
+/// store and its limit, in bytes.
 pub(crate) fn usage_of<'a>(
     max_clusters: MaxClusters,
+    store_size: Usage,
     peers: impl ExactSizeIterator<Item = (&'a ClusterName, &'a PeerState)>,
 ) -> Vec<LimitUsage<'a>> {
     // This cluster has one of the IDs.
@@ -47,7 +58,10 @@ pub(crate) fn usage_of<'a>(
         },
     }];
 
+    let mut has_partial_copies = false;
     for (name, state) in peers {
+        has_partial_copies |= state.is_partial;
+
         let limits = state.counts.limits.iter();
         usages.extend(limits.map(|(limit, usage)| LimitUsage {
             limit,
@@ -55,12 +69,28 @@ pub(crate) fn usage_of<'a>(
             usage: *usage,
         }));
     }
+
+    if has_partial_copies {
+        usages.push(LimitUsage {
+            limit: PARTIAL_COPIES,
+            peer: None,
+            usage: Usage {
+                used: store_size.used,
+                capacity: Growth::Broad.limit(store_size.capacity),
+            },
+        });
+    }
     usages
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    const STORE_SIZE: Usage = Usage {
+        used: 41 << 20,
+        capacity: 100 << 20,
+    };
 
     fn warnings(peer_count: usize, node_count: usize) -> Vec<String> {
         let name = ClusterName::new("lyon").unwrap();
@@ -75,8 +105,25 @@ mod tests {
         let mut peers = vec![(&name, &large)];
         peers.resize(peer_count, (&name, &small));
 
-        let usages = usage_of(MaxClusters::Of255, peers.into_iter());
+        let usages = usage_of(MaxClusters::Of255, STORE_SIZE, peers.into_iter());
         usages.iter().filter_map(LimitUsage::warning).collect()
+    }
+
+    #[test]
+    fn partial_copies_are_reported_before_they_stop_growing() {
+        let name = ClusterName::new("lyon").unwrap();
+        let state = PeerState {
+            is_partial: true,
+            ..PeerState::default()
+        };
+
+        let usages = usage_of(
+            MaxClusters::Of255,
+            STORE_SIZE,
+            [(&name, &state)].into_iter(),
+        );
+        let warning = usages.iter().find_map(LimitUsage::warning).unwrap();
+        assert!(warning.starts_with("the store has 41 MiB, and above 50 MiB"));
     }
 
     #[test]

@@ -77,6 +77,7 @@ pub(crate) fn start(
         mode: args.pod_records,
         store: cluster.store.client().clone(),
         watched,
+        budget: cluster.store.copy_budget(),
     });
 
     let context = PeersContext {

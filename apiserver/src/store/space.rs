@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use landbridge_checks::{self as checks, Problem};
+use landbridge_kvstore_schema::Usage;
 use landbridge_kvstore_server::CompactionMode;
 use landbridge_kvstore_server::engine::{AlarmKind, Command, Engine, ProposeError};
 use landbridge_kvstore_store::Store;
@@ -66,11 +67,19 @@ impl StoreSpace {
         })
     }
 
+    /// Returns the size and the limit in bytes.
+    pub fn usage(self) -> Usage {
+        Usage {
+            used: usize::try_from(self.used).unwrap_or(usize::MAX),
+            capacity: usize::try_from(self.limit).unwrap_or(usize::MAX),
+        }
+    }
+
     const fn uses_more_than(self, percent: u64) -> bool {
         self.used.saturating_mul(100) > self.limit.saturating_mul(percent)
     }
 
-    fn of(engine: &Engine) -> Self {
+    pub(super) fn of(engine: &Engine) -> Self {
         Self {
             used: engine.read(Store::size_bytes),
             limit: engine.quota_bytes().unwrap_or(u64::MAX),

@@ -7,6 +7,7 @@ mod epochs;
 mod faults;
 mod invites;
 mod outages;
+mod partial_copies;
 mod permissions;
 mod program;
 mod rebuild;

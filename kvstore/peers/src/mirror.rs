@@ -176,6 +176,11 @@ impl Mirror {
         self.partial_copy.as_ref()
     }
 
+    /// Returns the number of records of one kind, including refused records.
+    pub fn record_count(&self, kind: Kind) -> usize {
+        self.records.get(&kind).map_or(0, BTreeMap::len)
+    }
+
     /// Returns the records of one kind as the peer has published them, including refused records.
     pub fn values_of_kind(&self, kind: Kind) -> impl Iterator<Item = (&RecordName, &Bytes)> {
         let records = self.records.get(&kind).into_iter().flatten();

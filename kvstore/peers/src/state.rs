@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use landbridge_kvstore_schema::ClientView;
+use landbridge_kvstore_schema::{ClientView, Growth};
 
 use super::mirror::Counts;
 
@@ -28,6 +28,8 @@ pub struct PeerState {
     pub counts: Counts,
     /// Whether only the needed pods and services are requested from the peer.
     pub is_partial: bool,
+    /// The growth of the copy for which the local store has no room, if needed records are missing.
+    pub refused_growth: Option<Growth>,
     /// The Landbridge version that the peer last published. It is empty until that is known, and for
     /// a cluster that runs Cilium.
     pub version: String,
@@ -89,6 +91,7 @@ impl PeerState {
             round_trip: None,
             counts: Counts::default(),
             is_partial: false,
+            refused_growth: None,
             version: String::new(),
             refused_drains: None,
             clients: None,

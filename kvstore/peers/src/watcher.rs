@@ -17,10 +17,13 @@
 //! - After a failed write, a full sync compares all records with the copy and repairs it.
 //! - Only the apiserver that holds the publisher lock writes. The other apiservers also watch, so
 //!   that they are ready to take over.
-//! - In a very large mesh, a [`CopyPlan`] limits which pods and services are read.
+//! - In a very large mesh, a [`CopyPlan`] limits which pods and services are read, and a [`CopyBudget`]
+//!   keeps them from filling the local store.
 
 mod backlog;
+mod budget;
 mod destination;
+mod extent;
 mod records;
 mod selection;
 
@@ -40,7 +43,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{info, warn};
 
+pub use self::budget::CopyBudget;
 pub use self::destination::Destination;
+pub use self::extent::{Extent, StoredCopy};
 pub use self::records::mirrored_config;
 use self::records::{ListState, PeerRecords, TooManyRecords};
 use self::selection::PeerSelection;
@@ -68,6 +73,7 @@ pub struct PeerWatcher<D> {
     pub destination: D,
     pub rules: watch::Receiver<AdmissionRules>,
     pub plan: CopyPlans,
+    pub budget: CopyBudget,
     /// Whether the watcher may write the local copy of the peer cluster's records. Each change to
     /// `true` starts a full sync.
     pub may_write: watch::Receiver<bool>,
@@ -257,7 +263,10 @@ impl<D: Destination> PeerWatcher<D> {
             rules.borrow_and_update().clone(),
             config.capabilities.endpoint_slices_export_mode,
         );
-        let mut feed = self.open_feed(&first_plan, &mut records);
+        let mut feed = self.open_feed(&first_plan, &mut records).await;
+        let mut released_room = self.budget.releases();
+        let is_writer = *may_write.borrow_and_update();
+        self.set_role(&mut records, is_writer).await;
 
         let mut housekeeping = interval(CHECK_INTERVAL);
         housekeeping.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -295,26 +304,34 @@ impl<D: Destination> PeerWatcher<D> {
                 Ok(()) = plan.changed() => {
                     let Some(plan) = plan.borrow_and_update().clone() else { continue };
                     match &mut records.selection {
-                        Some(selection) => selection.set_plan(&plan, &records.mirror),
+                        Some(selection) if !plan.records.is_everything() => selection.set_plan(&plan, &records.mirror),
                         None if plan.records.is_everything() => {}
-                        // A feed without a selection cannot be narrowed.
-                        None => return,
+                        // Complete and partial copies need different feeds.
+                        _ => return,
+                    }
+                }
+                Ok(()) = released_room.changed(), if records.is_growth_queued() => {
+                    if let Some(selection) = &mut records.selection {
+                        selection.retry_growth();
                     }
                 }
                 changed = may_write.changed() => {
                     if changed.is_err() { return }
-                    // Do a full sync when this replica becomes the writer, because another replica
-                    // may have changed the local copy.
-                    records.needs_full_sync |= *may_write.borrow_and_update();
+                    let is_writer = *may_write.borrow_and_update();
+                    self.set_role(&mut records, is_writer).await;
                 }
                 () = sleep_until(next_config_read) => {
                     last_config_read = Instant::now();
                     if self.has_config_changed(config).await { return }
+                    if !records.is_writer {
+                        self.set_role(&mut records, false).await;
+                    }
                 }
                 _ = housekeeping.tick(), if records.has_work_for_later() => {
                     self.report_record_counts(&mut records);
                     if let Some(selection) = &mut records.selection {
                         selection.note_time(Instant::now().into_std());
+                        selection.retry_growth();
                     }
                     // List the peer's records again if some were dropped for exceeding a record
                     // limit, and there is now room for them.
@@ -325,6 +342,7 @@ impl<D: Destination> PeerWatcher<D> {
             }
 
             records.request_selection();
+            self.report_room(&records);
             if let Some(nodes) = records.changed_nodes() {
                 self.claimed_nodes.send_replace(Some(nodes));
             }
@@ -353,17 +371,58 @@ impl<D: Destination> PeerWatcher<D> {
     }
 
     /// Starts to list and watch the peer's records, as far as `plan` wants them.
-    fn open_feed(&self, plan: &CopyPlan, records: &mut PeerRecords) -> Feed {
+    async fn open_feed(&self, plan: &CopyPlan, records: &mut PeerRecords) -> Feed {
         let store = &self.peer_store;
         let interval = self.pace.progress_interval();
         if plan.records.is_everything() {
             return store.feed_with_limit(STATE_PREFIX, MAX_RECORDS, interval);
         }
 
-        let selection = PeerSelection::new(plan, &records.mirror);
+        let stored = self.wait_for_stored_copy().await;
+        let selection = PeerSelection::new(plan, stored, self.budget.clone(), &records.mirror);
         let requests = selection.subscribe();
         records.selection = Some(selection);
         store.feed_with_limit_and_selection(STATE_PREFIX, MAX_RECORDS, interval, requests)
+    }
+
+    /// Reads what the local store has of the peer, until that succeeds.
+    async fn wait_for_stored_copy(&self) -> Option<StoredCopy> {
+        loop {
+            match self.destination.stored_copy(&self.name).await {
+                Ok(stored) => return stored,
+                Err(error) => self.set_phase(Phase::Syncing {
+                    waiting_for: format!("the local store: {}", chain(&error)),
+                }),
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    /// Continues as the writer or as a standby, from what the local store has now. Another replica
+    /// may have changed the copy, so a new writer starts with a full sync.
+    async fn set_role(&self, records: &mut PeerRecords, is_writer: bool) {
+        if let Some(selection) = &mut records.selection {
+            let stored = self.wait_for_stored_copy().await;
+            if is_writer {
+                selection.take_over(stored);
+            } else {
+                selection.follow(stored);
+            }
+        }
+
+        records.is_writer = is_writer;
+        records.needs_full_sync = true;
+    }
+
+    /// Reports whether the local store lacks the room for wanted records of the peer.
+    fn report_room(&self, records: &PeerRecords) {
+        let refused_growth = records.refused_growth();
+        self.state.send_if_modified(|state| {
+            if refused_growth.is_some() && state.refused_growth.is_none() {
+                warn!(cluster = %self.name, "the store has no room for all needed records of a peer");
+            }
+            std::mem::replace(&mut state.refused_growth, refused_growth) != refused_growth
+        });
     }
 
     /// Rereads the peer's cluster config, and returns whether it is now missing, invalid or
@@ -406,7 +465,7 @@ impl<D: Destination> PeerWatcher<D> {
             }
         }
 
-        let is_complete = records.list == ListState::Complete && !records.awaits_found_namespaces();
+        let is_complete = records.list == ListState::Complete && !records.awaits_namespaces();
         if is_complete && records.can_write {
             self.write(records).await;
         }
@@ -474,7 +533,7 @@ impl<D: Destination> PeerWatcher<D> {
     /// lock, and reports the outcome in the peer's status. After a skipped, aborted or failed
     /// write, the next write is a full sync.
     async fn write(&self, records: &mut PeerRecords) {
-        if !*self.may_write.borrow() {
+        if !records.is_writer || !*self.may_write.borrow() {
             records.pending.clear();
             records.needs_full_sync = true;
             // A standby replica counts as synced once it has read all records. The replica with the
@@ -489,6 +548,9 @@ impl<D: Destination> PeerWatcher<D> {
             None => records.needs_full_sync = true,
             Some(Ok(())) => {
                 self.set_mirrored(records.revision);
+                if let Some(selection) = &mut records.selection {
+                    selection.note_written();
+                }
                 if is_full_sync {
                     self.report_record_counts(records);
                 }

@@ -87,7 +87,7 @@ pub use name::{InvalidName, NamespacedName, ObjectName};
 pub use prefix::{Family, InvalidPrefix, IpOrPrefix, IpPrefix, Ipv4Prefix, Ipv6Prefix, Prefix};
 pub use rejection::{RecordError, Rejection};
 pub use selection::{
-    ANY_CLUSTER, InvalidSelection, Need, OptionalRecord, PartialCopy, RecordSelection,
+    ANY_CLUSTER, Growth, InvalidSelection, Need, OptionalRecord, PartialCopy, RecordSelection,
     RecordTraits, SelectedKeys, Topic, Topics,
 };
 pub use translation::{

@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::need::Need;
 pub use self::optional_record::{OptionalRecord, RecordTraits};
-pub use self::partial_copy::PartialCopy;
+pub use self::partial_copy::{Growth, PartialCopy};
 pub use self::topic::{Topic, Topics};
 use crate::{Kind, Layout};
 
@@ -58,6 +58,9 @@ impl RecordSelection {
     /// The maximum [size](Self::size) of a selection in a request. Such a selection still fits into
     /// etcd's default request size of 1.5 MiB.
     pub const MAX_SIZE: usize = 25_000;
+    /// The size to which a reader [coarsens](Self::coarsen) what it wants. It leaves room for the
+    /// topics that the store's client adds.
+    pub const MAX_WANTED_SIZE: usize = Self::MAX_SIZE - 1000;
 
     /// Returns the selection of all records.
     pub fn everything() -> Self {

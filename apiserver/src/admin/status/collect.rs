@@ -91,6 +91,7 @@ impl AdminContext {
             cluster: self.config.cluster().clone(),
             id: self.config.origin.cluster_id,
             revision,
+            store_size: self.store_space.borrow().usage(),
             is_publisher: latest(&self.is_publisher),
             encryption: self.config.encryption,
             replicas,

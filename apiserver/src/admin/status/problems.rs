@@ -45,7 +45,26 @@ pub(super) fn problems(snapshot: &StatusSnapshot, drains: &[DrainStatus]) -> Vec
     for (name, peer) in &snapshot.peers {
         peer_problems(snapshot, name, peer, &mut problems);
     }
+    problems.extend(copy_room_problem(snapshot));
     problems
+}
+
+/// Reports the peers whose needed pods and services are not all copied, because the store has no room.
+fn copy_room_problem(snapshot: &StatusSnapshot) -> Option<Problem> {
+    let peers = snapshot.peers.iter();
+    let mut lacking_peers = peers.filter(|(_, peer)| peer.state.refused_growth.is_some());
+    let (first, _) = lacking_peers.next()?;
+
+    let clusters = match lacking_peers.count() {
+        0 => format!("cluster {first}"),
+        count => format!("cluster {first} and {count} more"),
+    };
+    let text = format!(
+        "the store has no room for all pods and services that are needed from {clusters}, so allow rules may miss \
+         pods there, and deny rules may block more of them; raise --store-size of the apiservers, or name \
+         namespaces and clusters in the policies that select pods of other clusters"
+    );
+    Some(Problem::new(&checks::STORE_SPACE, text))
 }
 
 /// Reports a problem if the store or an apiserver replica does not respond, or if no replica holds

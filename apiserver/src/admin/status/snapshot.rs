@@ -8,7 +8,7 @@ use landbridge_checks::Problem;
 use landbridge_kvstore_peers::state::PeerState;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, LocalService, NamespacedName, Node, NodeReport,
-    ObjectName, Peer, TrafficRecords, Validity,
+    ObjectName, Peer, TrafficRecords, Usage, Validity,
 };
 
 use crate::store::backends::Backends;
@@ -20,6 +20,8 @@ pub(super) struct StatusSnapshot {
     pub(super) id: ClusterId,
     /// The current revision of the local store, or the error message if the store did not respond.
     pub(super) revision: Result<i64, String>,
+    /// The size of the embedded store and its limit, in bytes.
+    pub(super) store_size: Usage,
     pub(super) is_publisher: bool,
     /// The encryption mode for traffic within the cluster.
     pub(super) encryption: EncryptionMode,

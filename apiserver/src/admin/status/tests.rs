@@ -95,6 +95,7 @@ fn snapshot() -> StatusSnapshot {
         cluster: cluster("paris"),
         id: ClusterId::new(1, MaxClusters::Of255).unwrap(),
         revision: Ok(12),
+        store_size: crate::store::StoreSpace::default().usage(),
         is_publisher: true,
         replicas: vec![],
         store_urls: vec!["https://paris:2379".to_owned()],

@@ -8,6 +8,7 @@ use landbridge_kvstore_schema::{
     LocalService, NamespacedName, Need, Policy, RecordSelection, Selector, Topic,
 };
 
+use super::WantedRecords;
 use crate::store::RecordFeed;
 
 /// So many selectors are matched against the identities of all peers. For further selectors, the
@@ -49,14 +50,23 @@ impl StandingNeeds {
         }
     }
 
-    /// Adds the selectors that need pods in any namespace of a peer to `selectors`, and returns the
-    /// other records that are needed now.
+    /// Adds the selectors that need pods in any namespace of a peer to `selectors`, and the other
+    /// records that are needed now to `wanted`.
     pub(super) fn collect(
         &mut self,
         is_peer: impl Fn(&ClusterName) -> bool + Copy,
         selectors: &mut BTreeSet<Selector>,
-    ) -> RecordSelection {
-        let mut selection = RecordSelection::default();
+        wanted: &mut WantedRecords,
+    ) {
+        // Services come first, because a tenant's policies can use up the limit on namespaces.
+        self.global_services.catch_up();
+        for backends in self.global_services.records().values() {
+            wanted.add(backends, is_peer);
+        }
+
+        // In one selection, a whole cluster would replace the namespaces that are needed from it.
+        let mut namespaces = RecordSelection::default();
+        let mut whole_clusters = RecordSelection::default();
 
         for feed in [&mut self.policies, &mut self.authentication_rules] {
             feed.catch_up();
@@ -67,18 +77,18 @@ impl StandingNeeds {
                         selectors.insert(selector.clone());
                     }
                     Some(selector) => {
-                        Need::Clusters(selector.clone()).add_topics(is_peer, &mut selection);
+                        Need::Clusters(selector.clone()).add_topics(is_peer, &mut whole_clusters);
                     }
-                    None => need.add_topics(is_peer, &mut selection),
+                    None if matches!(need, Need::Clusters(_)) => {
+                        need.add_topics(is_peer, &mut whole_clusters);
+                    }
+                    None => need.add_topics(is_peer, &mut namespaces),
                 }
             }
         }
 
-        self.global_services.catch_up();
-        for backends in self.global_services.records().values() {
-            selection.add(backends);
-        }
-        selection
+        wanted.add(&namespaces, is_peer);
+        wanted.add(&whole_clusters, is_peer);
     }
 }
 

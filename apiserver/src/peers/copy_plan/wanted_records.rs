@@ -1,8 +1,12 @@
 //! Collects the records that this cluster wants to copy, within fixed limits. This module does no I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-use landbridge_kvstore_schema::{ANY_CLUSTER, ClusterName, ObjectName, RecordSelection, Topic};
+use landbridge_kvstore_peers::watcher::CopyPlan;
+use landbridge_kvstore_schema::{
+    ANY_CLUSTER, ClusterName, ObjectName, RecordSelection, Selector, Topic,
+};
 
 /// A peer is copied completely once this many of its namespaces, or of its single pods, are wanted.
 /// Each further one would change its `PartialCopy`, which every node reads.
@@ -18,15 +22,40 @@ const TOPICS_PER_ADDITION: usize = 2000;
 /// A growing set of namespaces, single pods and whole clusters.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WantedRecords {
-    selection: RecordSelection,
+    all: Topics,
     /// The number of namespaces that were added for each cluster, and for [`ANY_CLUSTER`].
     namespace_counts: BTreeMap<String, usize>,
     /// The number of single pods that were added for each peer.
     pod_counts: BTreeMap<String, usize>,
     /// The number of peers that are wanted completely because of their single pods.
     busy_peer_count: usize,
-    /// What `selection` has gained since the last [`Self::take_additions`].
-    additions: RecordSelection,
+    /// What `all` has gained since the last [`Self::take_additions`].
+    additions: Topics,
+}
+
+/// A selection in which whole clusters do not replace smaller topics. The store may have room only
+/// for the smaller ones.
+#[derive(Clone, Debug, Default)]
+struct Topics {
+    /// Namespaces and single pods.
+    records: RecordSelection,
+    whole_clusters: RecordSelection,
+}
+
+impl Topics {
+    fn has(&self, cluster: &str, topic: &Topic<'_>) -> bool {
+        match topic {
+            Topic::All => self.whole_clusters.has(cluster, topic),
+            _ => self.records.has(cluster, topic),
+        }
+    }
+
+    fn insert(&mut self, cluster: &str, topic: Topic<'_>) {
+        match topic {
+            Topic::All => self.whole_clusters.insert(cluster, topic),
+            _ => self.records.insert(cluster, topic),
+        }
+    }
 }
 
 impl WantedRecords {
@@ -41,7 +70,7 @@ impl WantedRecords {
             let Some(topic) = topic.to_copy() else {
                 continue;
             };
-            if self.selection.has(cluster, &topic) {
+            if self.all.has(cluster, &topic) {
                 continue;
             }
 
@@ -61,14 +90,23 @@ impl WantedRecords {
     /// Returns what was added since the last call, in parts that can be encoded.
     pub(super) fn take_additions(&mut self) -> Vec<RecordSelection> {
         let additions = std::mem::take(&mut self.additions);
-        let topics: Vec<_> = additions.iter().collect();
 
-        let parts = topics.chunks(TOPICS_PER_ADDITION);
-        parts.map(|part| part.iter().copied().collect()).collect()
+        let mut parts = Vec::new();
+        for selection in [&additions.records, &additions.whole_clusters] {
+            let topics: Vec<_> = selection.iter().collect();
+            for part in topics.chunks(TOPICS_PER_ADDITION) {
+                parts.push(part.iter().copied().collect());
+            }
+        }
+        parts
     }
 
-    pub(super) fn into_selection(self) -> RecordSelection {
-        self.selection
+    pub(super) fn into_plan(self, selectors: Arc<BTreeSet<Selector>>) -> CopyPlan {
+        CopyPlan {
+            records: self.all.records,
+            whole_clusters: self.all.whole_clusters,
+            selectors,
+        }
     }
 
     fn insert(&mut self, cluster: &str, topic: Topic<'_>) {
@@ -85,15 +123,18 @@ impl WantedRecords {
         let count = counts.entry(cluster.to_owned()).or_default();
         *count += 1;
 
-        if is_pod && *count > limit {
+        let topic = if *count > limit { Topic::All } else { topic };
+        if self.all.has(cluster, &topic) {
+            return;
+        }
+        if is_pod && topic == Topic::All {
             if self.busy_peer_count == MAX_BUSY_PEERS {
                 return;
             }
             self.busy_peer_count += 1;
         }
 
-        let topic = if *count > limit { Topic::All } else { topic };
-        self.selection.insert(cluster, topic.borrowed());
+        self.all.insert(cluster, topic.borrowed());
         self.additions.insert(cluster, topic);
     }
 }
@@ -106,6 +147,12 @@ mod tests {
 
     fn is_peer(name: &ClusterName) -> bool {
         name.as_str() != "made-up"
+    }
+
+    fn union(wanted: WantedRecords) -> RecordSelection {
+        let mut plan = wanted.into_plan(Arc::default());
+        plan.records.add(&plan.whole_clusters);
+        plan.records
     }
 
     fn pods(cluster: &str, count: usize) -> RecordSelection {
@@ -143,7 +190,7 @@ mod tests {
             wanted.add(&RecordSelection::of(cluster, topic.clone()), is_peer);
 
             let expected = expected.map_or_default(|topic| RecordSelection::of(cluster, topic));
-            assert_eq!(wanted.into_selection(), expected, "{cluster}: {topic:?}");
+            assert_eq!(union(wanted), expected, "{cluster}: {topic:?}");
         }
     }
 
@@ -157,7 +204,7 @@ mod tests {
 
         let mut expected = pods("lyon", MAX_TOPICS_OF_PEER);
         expected.insert("nice", Topic::All);
-        assert_eq!(wanted.into_selection(), expected);
+        assert_eq!(union(wanted), expected);
     }
 
     #[test]
@@ -168,9 +215,28 @@ mod tests {
             wanted.add(&pods(peer, 2 * MAX_TOPICS_OF_PEER), is_peer);
         }
 
-        let selection = wanted.into_selection();
+        let selection = union(wanted);
         let complete_peers = peers.iter().filter(|peer| selection.has(peer, &Topic::All));
         assert_eq!(complete_peers.count(), MAX_BUSY_PEERS);
+    }
+
+    #[test]
+    fn a_whole_cluster_does_not_replace_its_namespaces_in_any_replica() {
+        let shop = RecordSelection::of("lyon", Topic::Namespace("shop".into()));
+        let mut wanted = WantedRecords::default();
+        wanted.add(&RecordSelection::everything(), is_peer);
+        wanted.add(&shop, is_peer);
+
+        let mut other_replica = WantedRecords::default();
+        for addition in wanted.take_additions() {
+            other_replica.add(&addition, is_peer);
+        }
+
+        for replica in [wanted, other_replica] {
+            let plan = replica.into_plan(Arc::default());
+            assert_eq!(plan.records, shop);
+            assert!(plan.whole_clusters.is_everything());
+        }
     }
 
     #[test]
@@ -186,6 +252,6 @@ mod tests {
         }
         assert!(wanted.take_additions().is_empty());
         assert!(sum.size() > RecordSelection::MAX_SIZE);
-        assert_eq!(sum, wanted.into_selection());
+        assert_eq!(sum, union(wanted));
     }
 }

@@ -4,10 +4,12 @@ use std::time::SystemTime;
 
 use landbridge_kvstore_client::{ClientError, Creation, KvClient, Write};
 use landbridge_kvstore_schema::{
-    ClusterName, Keyspace, PartialCopy, cluster_config_key, lost_cache_key, rfc3339,
+    ClusterName, Keyspace, Kind, LandbridgeRecord as _, PartialCopy, cluster_config_key,
+    lost_cache_key, rfc3339,
 };
 use tracing::info;
 
+use super::{Extent, StoredCopy};
 use crate::admission::{COPIED_KINDS, KINDS};
 use crate::mirror::Mirror;
 
@@ -24,6 +26,15 @@ pub trait Destination: Send + Sync {
         config: &[u8],
         mirror: &Mirror,
     ) -> impl Future<Output = Result<(), ClientError>> + Send;
+
+    /// Returns which of a peer cluster's pods and services the copy has, or `None` if there is no
+    /// copy. A destination that keeps nothing across restarts never has one.
+    fn stored_copy(
+        &self,
+        _peer: &ClusterName,
+    ) -> impl Future<Output = Result<Option<StoredCopy>, ClientError>> + Send {
+        async { Ok(None) }
+    }
 }
 
 /// Copies a peer cluster's records to the local store.
@@ -81,5 +92,24 @@ impl Destination for KvClient {
 
         info!(cluster = %peer, writes = write_count, "full sync of a peer is complete");
         Ok(())
+    }
+
+    async fn stored_copy(&self, peer: &ClusterName) -> Result<Option<StoredCopy>, ClientError> {
+        // A full sync writes the canary after the `PartialCopy`, so read them in the opposite order.
+        let canary = Keyspace::cache(peer.clone()).canary(Kind::Ips);
+        let is_synced = self.get(&canary).await?.is_some();
+
+        let Some(record) = self.get(&PartialCopy::key(peer)).await? else {
+            return Ok(is_synced.then_some(StoredCopy {
+                extent: Extent::Complete,
+                refused: None,
+            }));
+        };
+
+        let copy = PartialCopy::decode(&record.key, &record.value).unwrap_or_default();
+        Ok(Some(StoredCopy {
+            extent: Extent::Namespaces(copy.namespaces),
+            refused: copy.refused,
+        }))
     }
 }

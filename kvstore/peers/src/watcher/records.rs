@@ -12,7 +12,7 @@ use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Feed, FeedEvent, Write};
 use landbridge_kvstore_schema::{
     Capabilities, ClusterConfig, ClusterEncryption, ClusterId, EndpointSlicesExportMode, Epoch,
-    Forwarding, RecordSelection, Translation, cluster_config_key,
+    Forwarding, Growth, RecordSelection, Translation, cluster_config_key,
 };
 
 use super::super::admission::AdmissionRules;
@@ -39,6 +39,8 @@ pub(super) struct PeerRecords {
     /// The error that interrupted the watch, or `None` while the watch is working.
     interruption: Option<String>,
     pub(super) backlog: Backlog,
+    /// Whether the watcher has prepared to write, after this replica got the publisher lock.
+    pub(super) is_writer: bool,
     pub(super) needs_full_sync: bool,
     /// Whether writes to the local copy of the peer's records may be attempted. It is `false` from
     /// a failed request until the next retry.
@@ -92,6 +94,7 @@ impl PeerRecords {
             relist: None,
             interruption: None,
             backlog: Backlog::default(),
+            is_writer: false,
             needs_full_sync: true,
             can_write: true,
             reported_changes: 0,
@@ -170,6 +173,9 @@ impl PeerRecords {
             FeedEvent::TooManyKeys { .. } => return,
             FeedEvent::Interrupted { error } => {
                 self.interruption = Some(chain(&error));
+                if let Some(selection) = &mut self.selection {
+                    selection.note_interruption();
+                }
                 if self.list == ListState::Complete {
                     self.list = ListState::Unverified;
                 }
@@ -195,7 +201,7 @@ impl PeerRecords {
         let Some(selection) = &mut self.selection else {
             return Vec::new();
         };
-        if !selection.confirm(confirmed) {
+        if !selection.confirm(confirmed, is_applied) {
             return Vec::new();
         }
 
@@ -208,21 +214,36 @@ impl PeerRecords {
         Vec::from_iter(self.mirror.set_partial_copy(copy))
     }
 
-    /// Whether a full sync would be incomplete, or delete records that are still needed. The first
-    /// listing only tells which further namespaces the peer's exports and identities call for.
-    pub(super) fn awaits_found_namespaces(&self) -> bool {
-        let Some((selection, copy)) = self.selection.as_ref().zip(self.mirror.partial_copy())
-        else {
+    /// Whether a full sync has to wait for the granted namespaces. It would otherwise delete records
+    /// that are still needed, or write records for which the store has no room.
+    pub(super) fn awaits_namespaces(&self) -> bool {
+        let Some(selection) = &self.selection else {
             return false;
         };
-        self.needs_full_sync && selection.has_found_more_than(copy)
+        let is_ready =
+            selection.has_granted_records(&self.mirror) && !selection.is_first_copy_queued();
+        self.needs_full_sync && !is_ready
     }
 
-    /// Requests the records that the plan wants, if that is due.
+    /// Requests the records that the plan wants, if that is due. An unreachable peer would only take
+    /// the room in the store from other peers.
     pub(super) fn request_selection(&mut self) {
-        if let Some(selection) = &mut self.selection {
+        if let Some(selection) = &mut self.selection
+            && self.interruption.is_none()
+        {
             selection.request(&self.mirror);
         }
+    }
+
+    /// Returns the wanted growth for which the local store has no room.
+    pub(super) fn refused_growth(&self) -> Option<Growth> {
+        self.selection.as_ref()?.refused_growth()
+    }
+
+    /// Whether wanted records wait until other copies have grown.
+    pub(super) fn is_growth_queued(&self) -> bool {
+        let selection = self.selection.as_ref();
+        selection.is_some_and(PeerSelection::is_queued)
     }
 
     /// Whether an event with `revision` may stem from a change of the selection. It then says nothing
@@ -253,7 +274,11 @@ impl PeerRecords {
         let selection = self.selection.as_ref();
         let waiting_for = match &self.interruption {
             Some(error) => format!("updates to its records: {error}"),
-            None if self.is_listing() || self.awaits_found_namespaces() => {
+            None if selection.is_some_and(PeerSelection::is_first_copy_queued) => {
+                "its turn, because other peers are being copied".to_owned()
+            }
+            // A standby follows the local store with a delay, which nodes do not notice.
+            None if self.is_listing() || (self.is_writer && self.awaits_namespaces()) => {
                 "the list of its records".to_owned()
             }
             None if self.backlog.is_late() || selection.is_some_and(PeerSelection::is_late) => {
@@ -274,11 +299,13 @@ impl PeerRecords {
     }
 
     /// Whether the watcher's timer has work to do: report new numbers of admitted and refused
-    /// records, retry a failed request, list the peer's records again, or time a selection.
+    /// records, retry a failed request, list the peer's records again, check whether the store has room
+    /// again, or measure the wait for a selection.
     pub(super) fn has_work_for_later(&self) -> bool {
         self.reported_changes != self.mirror.changes()
             || !self.can_write
             || self.mirror.needs_relist()
+            || self.refused_growth().is_some()
             || self
                 .selection
                 .as_ref()
@@ -385,7 +412,7 @@ mod tests {
 
     use super::*;
     use crate::admission::tests::{lyon, service};
-    use crate::watcher::CopyPlan;
+    use crate::watcher::{CopyBudget, CopyPlan};
 
     fn upsert(key: &str, value: Vec<u8>) -> FeedEvent {
         FeedEvent::Upsert(KeyValue {
@@ -455,7 +482,11 @@ mod tests {
     /// Returns the records of a peer whose first, empty selection has been listed.
     fn selecting(is_applied: bool, listed: Vec<FeedEvent>) -> PeerRecords {
         let mut records = PeerRecords::new(lyon(), EndpointSlicesExportMode::ServicesOnly);
-        records.selection = Some(PeerSelection::new(&CopyPlan::default(), &records.mirror));
+        let budget = CopyBudget::unlimited();
+        let mut selection = PeerSelection::new(&CopyPlan::default(), None, budget, &records.mirror);
+        selection.take_over(None);
+        records.selection = Some(selection);
+        records.is_writer = true;
 
         for event in listed {
             records.apply(event);
@@ -487,11 +518,11 @@ mod tests {
         let name = RecordName::ServiceExport(NamespacedName::new("shop", "db").unwrap());
         let export = upsert(&lyon().origin.keyspace.key(&name), Vec::new());
         let mut records = selecting(true, vec![export]);
-        assert!(records.awaits_found_namespaces() && records.phase() != Phase::Synced);
-
         records.request_selection();
+        assert!(records.awaits_namespaces() && records.phase() != Phase::Synced);
+
         answer(&mut records, true);
-        assert!(!records.awaits_found_namespaces() && records.phase() == Phase::Synced);
+        assert!(!records.awaits_namespaces() && records.phase() == Phase::Synced);
         assert!(
             records
                 .mirror

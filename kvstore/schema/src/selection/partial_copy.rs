@@ -22,6 +22,32 @@ pub struct PartialCopy {
     pub namespaces: BTreeSet<String>,
     /// Further addresses whose pod is copied, as this cluster sees them.
     pub addresses: BTreeSet<IpAddr>,
+    /// The growth for which the local store has no room, if the copy lacks wanted records for that
+    /// reason. Nodes do not wait for these records.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub refused: Option<Growth>,
+}
+
+/// Why a [`PartialCopy`] has to grow. Broad needs are refused earlier, so that they cannot use up the
+/// room for new services and for the policies of other tenants.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Growth {
+    /// A service, an export or a policy names a namespace.
+    Named,
+    /// A policy selects pods in any namespace, or needs a whole cluster.
+    Broad,
+}
+
+impl Growth {
+    /// Returns the size in bytes at which this kind of growth stops, in a store that refuses writes at
+    /// `store_limit`. The last copy that was allowed to grow can go beyond that size.
+    pub const fn limit(self, store_limit: usize) -> usize {
+        match self {
+            Self::Named => store_limit / 4 * 3,
+            Self::Broad => store_limit / 2,
+        }
+    }
 }
 
 impl LandbridgeRecord for PartialCopy {}
@@ -65,6 +91,17 @@ impl PartialCopy {
             Some(Topic::Namespace(name)) => self.namespaces.contains(&*name),
             Some(Topic::PodAt(address)) => self.addresses.contains(&address),
             Some(_) => false,
+        }
+    }
+
+    /// Whether the records of `topic` will not be added, because the local store has no room.
+    pub const fn refuses(&self, topic: &Topic<'_>) -> bool {
+        match topic {
+            Topic::All | Topic::PodsWith(_) => self.refused.is_some(),
+            Topic::Namespace(_) | Topic::IdentitiesIn(_) | Topic::ServicesIn(_) => {
+                matches!(self.refused, Some(Growth::Named))
+            }
+            Topic::PodAt(_) | Topic::AllIdentities | Topic::Identity(_) => false,
         }
     }
 
