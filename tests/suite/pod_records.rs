@@ -278,7 +278,10 @@ fn status_says_when_a_policy_lacks_the_pods_of_an_unreachable_peer(mesh: &mut Me
     assert!(!client_a1_reaches(mesh, "web-b1"), "the policy applies");
 
     let answer = why(mesh, "a/shop/client-a1", "10.2.1.204:80");
-    assert!(answer.contains("cannot connect"), "{answer}");
+    assert!(
+        answer.contains("the store of cluster b is unreachable"),
+        "{answer}"
+    );
 
     mesh.b.restart_replica("b1").unwrap();
     wait_until("the problem to be gone", || !has_problem(mesh));

@@ -27,6 +27,7 @@ use landbridge_kvstore_schema::{
 };
 
 use self::held_changes::HeldChanges;
+use self::partial_copies::MissingCopy;
 use super::{Mesh, PodRecords};
 use crate::BalancedServices;
 use crate::policy::{NeededRecords, Policies, RecordsByScope};
@@ -35,8 +36,6 @@ use crate::policy::{NeededRecords, Policies, RecordsByScope};
 const LARGE_MESH_NODES: usize = 1000;
 /// Below this number, it reads all records again. The gap keeps an autoscaler from causing relists.
 const SMALL_MESH_NODES: usize = 750;
-/// The maximum size of a requested selection. It leaves room for what the store's client adds.
-const MAX_SIZE: usize = RecordSelection::MAX_SIZE - 1000;
 
 #[derive(Clone, Debug)]
 pub(super) struct RecordInterest {
@@ -127,7 +126,7 @@ impl RecordInterest {
         if !self.requested.covers(records) {
             let requested = Arc::make_mut(&mut self.requested);
             requested.add(records);
-            requested.coarsen(MAX_SIZE);
+            requested.coarsen(RecordSelection::MAX_WANTED_SIZE);
         }
     }
 
@@ -204,13 +203,16 @@ impl Mesh {
     /// Whether all records in `selection` have arrived, apart from those that cannot be fetched.
     pub fn has_records(&self, selection: &RecordSelection) -> bool {
         // Nothing waits for a stale peer, because a large mesh nearly always has one.
-        let is_stale = |peer| self.records.stale_peers.contains(peer);
-        self.interest.loaded.covers(selection) && self.peers_lacking(selection).all(is_stale)
+        let cannot_be_fetched = |missing: MissingCopy<'_>| {
+            missing.is_refused || self.records.stale_peers.contains(missing.peer)
+        };
+        self.interest.loaded.covers(selection)
+            && self.missing_copies(selection).all(cannot_be_fetched)
     }
 
     /// Whether all records in `selection` have arrived, from all peers.
     pub fn has_looked_up(&self, selection: &RecordSelection) -> bool {
-        self.interest.loaded.covers(selection) && self.peers_lacking(selection).next().is_none()
+        self.interest.loaded.covers(selection) && self.missing_copies(selection).next().is_none()
     }
 
     /// Updates the selection after a [pass](Mesh::pass). `balanced` is what the proxy balances.
@@ -372,7 +374,7 @@ impl Mesh {
         let mut records = std::mem::take(&mut interest.lookups);
         records.add(&interest.required);
         records.add(&interest.backend_pods);
-        records.coarsen(MAX_SIZE);
+        records.coarsen(RecordSelection::MAX_WANTED_SIZE);
 
         if !records.covers(&interest.requested) && interest.requested.covers(&records) {
             interest.requested = Arc::new(records);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use landbridge_bpf_maps::{IpcacheEntry, ServiceKey};
 use landbridge_kvstore_schema::{
-    ANY_CLUSTER, AuthenticationRule, AuthenticationRules, CLUSTER_LABEL, IpIdentityPair,
+    ANY_CLUSTER, AuthenticationRule, AuthenticationRules, CLUSTER_LABEL, Growth, IpIdentityPair,
     LabelExpression, LabelOperator, LandbridgeRecord as _, LocalService, NAMESPACE_LABEL,
     NamedPort, PartialCopy, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName, Protocol,
     RecordSelection, Selector, ServiceName, StalePeer, Topic, lost_cache_key,
@@ -18,7 +18,8 @@ use proptest::sample::select;
 
 use super::fixture::*;
 use super::policy::{PodLabels, any_policy, full_labels, longest_match, map_allows_at};
-use crate::{BackendEvents, BalancedServices, MapContents, Mesh, PodRecords};
+use super::trace::question;
+use crate::{BackendEvents, BalancedServices, Destination, MapContents, Mesh, PodRecords};
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -1242,16 +1243,9 @@ fn only_records_that_policies_or_services_need_count_as_progress() {
 #[test]
 fn nothing_waits_for_a_stale_peer_and_its_missing_records_only_deny() {
     let [cart, web, ..] = REMOTE_PODS;
-    let in_b = |app| rule_for(&[("app", app), (CLUSTER_LABEL, "b")]);
-    let deny = Policy {
-        egress_default_allow: true,
-        ..egress(PolicyRule {
-            deny: true,
-            ..in_b("cart")
-        })
-    };
+    let allow = egress(rule_for(&[("app", "web"), (CLUSTER_LABEL, "b")]));
 
-    for rules in [egress(in_b("web")), deny] {
+    for rules in [allow, deny_cart_in_b()] {
         let mut node = selective_node().with_partial_copies();
         let stale = (StalePeer::key(&cluster("b")).to_string(), Vec::new());
         node.put(policy("shop/rules", &rules));
@@ -1288,6 +1282,85 @@ fn a_pod_that_the_store_has_not_copied_does_not_count_as_deleted() {
     node.delete(pod.record(0, 0));
     node.settle();
     assert!(is_deleted(&node));
+}
+
+/// Returns the record which says that the store has no room for `growth` of its empty copy of peer b.
+fn refusal(growth: Growth) -> Record {
+    let copy = PartialCopy {
+        refused: Some(growth),
+        ..PartialCopy::default()
+    };
+    (PartialCopy::key(&cluster("b")), copy.encode())
+}
+
+fn deny_cart_in_b() -> Policy {
+    Policy {
+        egress_default_allow: true,
+        ..egress(PolicyRule {
+            deny: true,
+            ..rule_for(&[("app", "cart"), (CLUSTER_LABEL, "b")])
+        })
+    }
+}
+
+#[test]
+fn a_node_waits_only_for_records_that_the_store_has_room_for() {
+    let named = egress(rule_for(&[(NAMESPACE_LABEL, "shop"), (CLUSTER_LABEL, "b")]));
+
+    // Each row has a new policy, what the store refuses, and whether the policy waits.
+    let rows = [
+        (deny_cart_in_b(), Growth::Broad, false),
+        (named.clone(), Growth::Broad, true),
+        (named, Growth::Named, false),
+    ];
+    for (rules, growth, is_waiting) in rows {
+        let mut node = selective_node().with_partial_copies();
+        node.put(policy("shop/rules", &rules));
+        node.put(refusal(growth));
+
+        node.deliver_identities_and_pods();
+        node.pass();
+        assert_eq!(
+            node.mesh.awaits_records(),
+            is_waiting,
+            "{growth:?}: {rules:?}"
+        );
+    }
+}
+
+#[test]
+fn why_says_when_the_store_cannot_copy_a_record() {
+    let stale = (StalePeer::key(&cluster("b")).to_string(), Vec::new());
+    let obstacles = [
+        (stale, "the store of cluster b is unreachable"),
+        (refusal(Growth::Named), "the store of cluster a has no room"),
+    ];
+    let destinations = [
+        Destination::Address(ip(REMOTE_PODS[1].address)),
+        Destination::Pod {
+            cluster: cluster("b"),
+            pod: named("shop/p"),
+        },
+        Destination::Service {
+            service: named("shop/web"),
+            cluster: Some(cluster("b")),
+        },
+    ];
+
+    for (obstacle, expected_advice) in obstacles {
+        let mut node = selective_node().with_partial_copies();
+        node.put(obstacle);
+        node.put(policy("shop/rules", &deny_cart_in_b()));
+        node.put(local_service("shop/web", &global_service()));
+        node.deliver_identities_and_pods();
+        node.pass();
+
+        for destination in &destinations {
+            let question = question("shop/p0", destination.clone(), 80);
+            let trace = format!("{:#?}", node.mesh.depart(&node.maps, false, &question));
+            assert!(trace.contains(expected_advice), "{destination:?}: {trace}");
+        }
+    }
 }
 
 #[test]

@@ -65,7 +65,7 @@ impl LiveMaps for MapContents {
     }
 }
 
-fn question(pod: &str, destination: Destination, port: u16) -> Question {
+pub(super) fn question(pod: &str, destination: Destination, port: u16) -> Question {
     Question {
         sender: Sender::Pod(named(pod)),
         destination,

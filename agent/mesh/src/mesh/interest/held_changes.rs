@@ -368,7 +368,7 @@ fn decoded_policy(key: &str, value: Option<&[u8]>) -> Option<Policy> {
 }
 
 /// Returns what the policies need that may apply to the local pods in `scope`.
-fn records_in_scope(by_scope: &RecordsByScope, scope: &PolicyScope) -> RecordSelection {
+pub(super) fn records_in_scope(by_scope: &RecordsByScope, scope: &PolicyScope) -> RecordSelection {
     let overlapping = by_scope.iter().filter(|(other, _)| other.overlaps(scope));
     union_of(overlapping.map(|(_, records)| records))
 }

@@ -6,7 +6,6 @@ use std::net::IpAddr;
 use landbridge_bpf_verdict::identity::is_allocated;
 use landbridge_kvstore_schema::{ClusterName, IpOrPrefix, NumericIdentity, RecordSelection, Topic};
 
-use super::MAX_SIZE;
 use crate::Mesh;
 use crate::nodes::topology::Topology;
 use crate::records::IpOwner;
@@ -62,7 +61,9 @@ impl Mesh {
     pub fn look_up(&mut self, records: &RecordSelection) {
         if self.selects_records() {
             self.interest.lookups.add(records);
-            self.interest.lookups.coarsen(MAX_SIZE);
+            self.interest
+                .lookups
+                .coarsen(RecordSelection::MAX_WANTED_SIZE);
             self.interest.request(records);
         }
     }

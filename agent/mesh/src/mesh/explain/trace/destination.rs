@@ -3,7 +3,9 @@
 use std::net::IpAddr;
 
 use landbridge_bpf_maps::{Address, Backend, Reason};
-use landbridge_kvstore_schema::{ClusterName, LocalPort, LocalService, NamespacedName, Protocol};
+use landbridge_kvstore_schema::{
+    ClusterName, LocalPort, LocalService, NamespacedName, Protocol, RecordSelection, Topic,
+};
 
 use super::first_packet::service_at;
 use super::{Destination, LiveMaps, Question, Sender, Step, StepKind};
@@ -48,18 +50,7 @@ impl Mesh {
                 None if cluster != local && !self.records.peers.contains_key(cluster) => {
                     self.not_connected(cluster)
                 }
-                None => {
-                    let text = format!("the node has no IP for pod {cluster}/{pod}");
-                    let advice = format!(
-                        "check that the pod runs{}: clusterctl status {local}",
-                        if cluster == local {
-                            ""
-                        } else {
-                            ", and that its cluster is synced"
-                        }
-                    );
-                    fail(None, text, advice)
-                }
+                None => self.unknown_pod(cluster, pod),
             },
             Destination::Node(node) => {
                 match self
@@ -82,6 +73,24 @@ impl Mesh {
                 }
             }
         }
+    }
+
+    fn unknown_pod(&self, cluster: &ClusterName, pod: &NamespacedName) -> Resolved {
+        let local = &self.local.cluster;
+        let namespace = Topic::Namespace(pod.namespace.as_str().into());
+        let records = RecordSelection::of(cluster.as_str(), namespace);
+
+        let advice = match self.obstacle_to_records(cluster, &records) {
+            Some(obstacle) => obstacle.advice(local, cluster),
+            None if cluster == local => {
+                format!("check that the pod runs: clusterctl status {local}")
+            }
+            None => format!(
+                "check that the pod runs, and that its cluster is synced: clusterctl status {local}"
+            ),
+        };
+        let text = format!("the node has no IP for pod {cluster}/{pod}");
+        fail(None, text, advice)
     }
 
     fn not_connected(&self, cluster: &ClusterName) -> Resolved {

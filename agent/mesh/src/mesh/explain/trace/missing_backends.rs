@@ -1,6 +1,8 @@
 //! Explains why a service has no backend.
 
-use landbridge_kvstore_schema::{ClusterName, LocalService, NamespacedName, Ramp};
+use landbridge_kvstore_schema::{
+    ANY_CLUSTER, ClusterName, LocalService, NamespacedName, Ramp, RecordSelection, Topic,
+};
 
 use super::destination::global_advice;
 use crate::{Mesh, Problem};
@@ -30,8 +32,10 @@ impl Mesh {
             return ("has no matching backend".to_owned(), problem.to_string());
         }
 
+        let not_copied = self.why_not_copied(name, service, cluster);
         if let Some(cluster) = cluster {
-            return self.why_none_in_cluster(name, cluster, has_others);
+            return not_copied
+                .unwrap_or_else(|| self.why_none_in_cluster(name, cluster, has_others));
         }
 
         let local = &self.local.cluster;
@@ -45,7 +49,32 @@ impl Mesh {
                 ),
             );
         }
-        self.why_none_healthy(name, service)
+        not_copied.unwrap_or_else(|| self.why_none_healthy(name, service))
+    }
+
+    /// Returns an explanation and advice if the store cannot copy the backends of a service from
+    /// `cluster`, or from any peer if that is `None`.
+    fn why_not_copied(
+        &self,
+        name: &NamespacedName,
+        service: &LocalService,
+        cluster: Option<&ClusterName>,
+    ) -> Option<(String, String)> {
+        if !service.uses_peers(name) {
+            return None;
+        }
+
+        let services = Topic::ServicesIn(name.namespace.as_str().into());
+        let records =
+            RecordSelection::of(cluster.map_or(ANY_CLUSTER, ClusterName::as_str), services);
+
+        self.records.peers.keys().find_map(|peer| {
+            let obstacle = self.obstacle_to_records(peer, &records)?;
+            let text = format!(
+                "has no known backend, because the services of cluster {peer} were not copied"
+            );
+            Some((text, obstacle.advice(&self.local.cluster, peer)))
+        })
     }
 
     /// Explains that no cluster offers a healthy backend for a service. Returns the description and

@@ -290,6 +290,10 @@ impl Mesh {
             return (text, obstacle(policies, advice));
         }
 
+        if let Some((text, advice)) = self.uncopied_pod(pod, lookup, &names) {
+            return (text, obstacle(policies, advice));
+        }
+
         if reason == Reason::POLICY_DENIED_BY_DENYLIST {
             let advice = format!(
                 "a deny rule takes precedence over all other rules: change {names} in cluster {local}"
@@ -317,6 +321,31 @@ impl Mesh {
         }
 
         self.default_denial(pod, lookup, reason, policies)
+    }
+
+    /// Returns an explanation and advice if the `policies` of `pod` deny a remote pod, and the store
+    /// cannot copy the records that they need. With these records, the verdict might differ.
+    fn uncopied_pod(
+        &self,
+        pod: &NamespacedName,
+        lookup: &PolicyLookup,
+        policies: &str,
+    ) -> Option<(String, String)> {
+        if !self.is_unread_pod(lookup.peer) {
+            return None;
+        }
+
+        let (cluster, _) = self.records.peers.iter().find(|(_, peer)| {
+            let id = peer.records.id();
+            id.is_some_and(|id| u32::from(id.get()) == lookup.peer >> self.identity_bits())
+        })?;
+        let obstacle = self.obstacle_to_policies(cluster, &pod.namespace)?;
+
+        let address = IpAddr::from(lookup.peer_address);
+        let text = format!(
+            "denied by {policies}, because the node cannot learn which pod of cluster {cluster} has {address}"
+        );
+        Some((text, obstacle.advice(&self.local.cluster, cluster)))
     }
 
     /// Explains that a connection is denied because no rule allows it. The result includes the rule
