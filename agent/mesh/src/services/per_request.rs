@@ -23,6 +23,9 @@ use crate::{MapContents, ServiceSpec};
 /// connections. The proxy reads the list ten times per second, and far fewer pods are deleted
 /// between two reads.
 const MAX_DELETED_BACKENDS: usize = 512;
+/// The maximum number of backend pods that are followed without a record. They stay for long only if
+/// the ipcache is full.
+const MAX_VANISHED_BACKENDS: usize = 4096;
 
 /// The services with L7 load balancing, and the services that are backends of routes.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -50,6 +53,10 @@ pub struct BalancedServices {
     /// The IPs of recently deleted backend pods, oldest first. The proxy closes connections to
     /// them.
     pub deleted_backends: VecDeque<IpAddr>,
+    /// The IPs of backend pods whose record has gone, while the node cannot tell yet whether they were
+    /// deleted. In a large mesh, the store may merely have stopped copying them.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub vanished_backends: BTreeSet<IpAddr>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -128,6 +135,7 @@ impl BalancedServices {
         let mut known_pods: BTreeSet<IpAddr> =
             previous_pods.map(|backend| backend.address.ip()).collect();
         known_pods.extend(previous.former_backends.keys());
+        known_pods.extend(&previous.vanished_backends);
 
         // A pod counts as deleted once its IP is missing from the ipcache, which can happen before
         // or after the pod leaves its service. If the IP reappears, take it off the list of deleted
@@ -145,7 +153,12 @@ impl BalancedServices {
                     self.former_backends.insert(address, identity);
                 }
                 None if is_tracked(address) => self.deleted_backends.push_back(address),
-                None => {}
+                None => {
+                    let has_node = maps.unknown_pod_at(address.into()).is_some();
+                    if has_node && self.vanished_backends.len() < MAX_VANISHED_BACKENDS {
+                        self.vanished_backends.insert(address);
+                    }
+                }
             }
         }
 
@@ -156,10 +169,11 @@ impl BalancedServices {
         self.deleted_backends.drain(..excess);
     }
 
-    /// Returns the addresses of the current backends, and of the former ones that still exist.
+    /// Returns the addresses of the current backends, and of the former ones that may still exist.
     pub(crate) fn followed_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let current = self.all_backends().map(|backend| backend.address.ip());
-        current.chain(self.former_backends.keys().copied())
+        let former = self.former_backends.keys().chain(&self.vanished_backends);
+        current.chain(former.copied())
     }
 
     fn all_backends(&self) -> impl Iterator<Item = &BalancedBackend> {

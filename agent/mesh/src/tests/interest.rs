@@ -1102,6 +1102,48 @@ fn the_proxy_knows_its_backends_until_they_are_deleted() {
     assert_eq!(node.balanced.deleted_backends, [ip(backend.address)]);
 }
 
+/// The apiserver lists a pod that it has copied with its namespace only after the pod's deletion.
+#[test]
+fn the_proxy_learns_of_a_deleted_backend_when_the_store_confirms_the_deletion() {
+    let backend = REMOTE_PODS[0];
+    let copy_with = |addresses: &[IpAddr]| {
+        let copy = PartialCopy {
+            namespaces: ["shop".to_owned()].into(),
+            addresses: addresses.iter().copied().collect(),
+            refused: None,
+        };
+        (PartialCopy::key(&cluster("b")), copy.encode())
+    };
+
+    for leaves_service_first in [true, false] {
+        let mut service = global_service();
+        service.balance.per_request = Some(Box::default());
+        let backends = [(backend.address, vec![HTTP])];
+
+        let mut node = selective_node();
+        node.put(copy_with(&[]));
+        node.put(local_service("shop/web", &service));
+        node.put(service_record("b", "shop/web", &backends));
+        node.settle();
+
+        if leaves_service_first {
+            node.put(service_record("b", "shop/web", &[]));
+            node.settle();
+        }
+        node.delete(backend.record(0, 0));
+        node.settle();
+        node.put(service_record("b", "shop/web", &[]));
+        node.mesh.expire_interest();
+        node.settle();
+        assert!(node.balanced.deleted_backends.is_empty());
+
+        node.put(copy_with(&[ip(backend.address)]));
+        node.settle();
+        assert_eq!(node.balanced.deleted_backends, [ip(backend.address)]);
+        assert!(node.balanced.vanished_backends.is_empty());
+    }
+}
+
 #[test]
 fn a_connection_limit_knows_the_pods_of_its_backends() {
     let backend = REMOTE_PODS[0];
@@ -1264,26 +1306,6 @@ fn nothing_waits_for_a_stale_peer_and_its_missing_records_only_deny() {
     }
 }
 
-#[test]
-fn a_pod_that_the_store_has_not_copied_does_not_count_as_deleted() {
-    let pod = REMOTE_PODS[0];
-    let is_deleted = |node: &Node| !node.knows(pod) && node.mesh.is_tracked()(ip(pod.address));
-
-    let mut node = selective_node().with_partial_copies();
-    let lookup = node.mesh.pods_at([ip(pod.address)]);
-    node.mesh.look_up(&lookup);
-    node.deliver();
-    node.pass();
-    assert!(!node.mesh.has_looked_up(&lookup) && !is_deleted(&node));
-
-    node.settle();
-    assert!(node.mesh.has_looked_up(&lookup) && node.knows(pod));
-
-    node.delete(pod.record(0, 0));
-    node.settle();
-    assert!(is_deleted(&node));
-}
-
 /// Returns the record which says that the store has no room for `growth` of its empty copy of peer b.
 fn refusal(growth: Growth) -> Record {
     let copy = PartialCopy {
@@ -1361,6 +1383,26 @@ fn why_says_when_the_store_cannot_copy_a_record() {
             assert!(trace.contains(expected_advice), "{destination:?}: {trace}");
         }
     }
+}
+
+#[test]
+fn a_pod_that_the_store_has_not_copied_does_not_count_as_deleted() {
+    let pod = REMOTE_PODS[0];
+    let is_deleted = |node: &Node| !node.knows(pod) && node.mesh.is_tracked()(ip(pod.address));
+
+    let mut node = selective_node().with_partial_copies();
+    let lookup = node.mesh.pods_at([ip(pod.address)]);
+    node.mesh.look_up(&lookup);
+    node.deliver();
+    node.pass();
+    assert!(!node.mesh.has_looked_up(&lookup) && !is_deleted(&node));
+
+    node.settle();
+    assert!(node.mesh.has_looked_up(&lookup) && node.knows(pod));
+
+    node.delete(pod.record(0, 0));
+    node.settle();
+    assert!(is_deleted(&node));
 }
 
 #[test]

@@ -119,7 +119,14 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
     let recovers = |deadline, reason| Expectation::Recovers { deadline, reason };
 
     match fault {
-        Fault::CrashedBackend | Fault::SecondCrash | Fault::RebootedNode if has_retries => {
+        Fault::CrashedBackend
+        | Fault::SecondCrash
+        | Fault::RebootedNode
+        | Fault::DeletedBackend
+        | Fault::DeletedBackendLargeServices
+        | Fault::DeletedBackendNeededPods
+            if has_retries =>
+        {
             recovers(
                 RETRY_DEADLINE,
                 "A request that has already reached the backend cannot be repeated safely.",
@@ -128,11 +135,9 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         Fault::CrashedBackend | Fault::SecondCrash | Fault::RebootedNode => Expectation::Ejects {
             reason: "These clients get no connection retry, so some requests have to fail before the backend is ejected.",
         },
-        Fault::DeletedBackend | Fault::DeletedBackendLargeServices if has_retries => recovers(
-            RETRY_DEADLINE,
-            "A request that has already reached the backend cannot be repeated safely.",
-        ),
-        Fault::DeletedBackend | Fault::DeletedBackendLargeServices => recovers(
+        Fault::DeletedBackend
+        | Fault::DeletedBackendLargeServices
+        | Fault::DeletedBackendNeededPods => recovers(
             RESTART_DEADLINE,
             "These clients get no connection retry, so they use the pod until their node has learned of its deletion.",
         ),
@@ -339,12 +344,17 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
     };
 
     match fault {
-        Fault::DeletedBackend | Fault::DeletedBackendLargeServices if is_only_forwarded => {
+        Fault::DeletedBackend
+        | Fault::DeletedBackendLargeServices
+        | Fault::DeletedBackendNeededPods
+            if is_only_forwarded =>
+        {
             interrupted(&[B], Ending::ErrorOrSilence, NO_SOCKET_TO_RESET)
         }
-        Fault::CrashedBackend | Fault::DeletedBackend | Fault::DeletedBackendLargeServices => {
-            interrupted(&[B], Ending::Error, BACKEND_IS_GONE)
-        }
+        Fault::CrashedBackend
+        | Fault::DeletedBackend
+        | Fault::DeletedBackendLargeServices
+        | Fault::DeletedBackendNeededPods => interrupted(&[B], Ending::Error, BACKEND_IS_GONE),
         Fault::ReusedAddress | Fault::ForgottenAddress | Fault::ReusedAddressDirectPeers => {
             interrupted(&[B], Ending::ErrorOrSilence, BACKEND_IS_GONE)
         }
@@ -485,6 +495,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         | Fault::RemovedAddresses
         | Fault::DeletedBackend
         | Fault::DeletedBackendLargeServices
+        | Fault::DeletedBackendNeededPods
         | Fault::Drain
         | Fault::TunneledStore
         | Fault::LabelChange

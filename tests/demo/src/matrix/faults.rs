@@ -101,6 +101,8 @@ pub enum Fault {
     LabelChangeNeededPods,
     /// The same as `cut-off-without-store`, but nodes read only the pods that they need
     CutOffNeededPods,
+    /// The same as `deleted-backend`, but clusters copy and nodes read only the pods that they need
+    DeletedBackendNeededPods,
     /// The same as `deleted-backend`, but the services' records are so large that the store sends their changes as deltas
     DeletedBackendLargeServices,
     /// Another program deletes all tc filters on the clients' node and on the node in cluster b. The agents use `--tc clsact`, as before Linux 6.6
@@ -195,9 +197,10 @@ impl Fault {
     pub(super) fn setup(self) -> Setup {
         match self {
             Self::ReusedAddressDirectPeers => Setup::DirectPeers,
-            Self::GrowingSelection | Self::LabelChangeNeededPods | Self::CutOffNeededPods => {
-                Setup::NeededPods
-            }
+            Self::GrowingSelection
+            | Self::LabelChangeNeededPods
+            | Self::CutOffNeededPods
+            | Self::DeletedBackendNeededPods => Setup::NeededPods,
             Self::DeletedBackendLargeServices => Setup::LargeServices,
             Self::RemovedFilters => Setup::TcFilters,
             Self::RemovedQdiscs => Setup::BandwidthManager,
@@ -247,7 +250,9 @@ impl Fault {
                 scene.start_server(Backend::B)?;
                 scene.backend_pod(Backend::C)?.kill()?;
             }
-            Self::DeletedBackend | Self::DeletedBackendLargeServices => {
+            Self::DeletedBackend
+            | Self::DeletedBackendLargeServices
+            | Self::DeletedBackendNeededPods => {
                 scene.delete_backend(Backend::B)?;
             }
             Self::CutOffCluster => impair_uplink(scene, Impairment::CUT)?,
@@ -447,6 +452,7 @@ impl Fault {
             }
             Self::DeletedBackend
             | Self::DeletedBackendLargeServices
+            | Self::DeletedBackendNeededPods
             | Self::RebootedNode
             | Self::ReplacedNode
             | Self::RebuiltCluster
