@@ -1,5 +1,6 @@
 //! Cluster a reads the store of cluster b over a slow link.
 
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::ops::Range;
 
 use anyhow::{Context as _, Result, ensure};
@@ -21,7 +22,7 @@ const STALE_PEER_KEY: &str = "landbridge/local/stale-peers/b";
 
 /// The bandwidth for each reader of the store of cluster b. A page of the default size takes far longer than the request timeout.
 const READER_KBIT_PER_SECOND: u32 = 128;
-/// With about 4 kB for each service, the listing takes three minutes. The fault cannot last longer than that.
+/// With about 4 kB for each service, the listing takes two to three minutes. The fault cannot last longer than that.
 const SERVICE_COUNT: usize = 700;
 /// A batch of this many services takes about 3 s, so the watch keeps receiving messages and does not time out.
 const BATCH_SERVICES: usize = 10;
@@ -129,7 +130,11 @@ fn create_services(scene: &Scene, numbers: Range<usize>) -> Result<u64> {
 /// Returns a global service with many long labels, which are part of its record.
 fn large_service(number: usize) -> Value {
     let labels: Map<_, _> = (0..LABELS_PER_SERVICE)
-        .map(|label| (format!("{label:063}"), json!("x".repeat(63))))
+        .map(|label| {
+            let key = random_word(&format!("key {number} {label}"));
+            let value = random_word(&format!("value {number} {label}"));
+            (key, json!(value))
+        })
         .collect();
 
     json!({
@@ -143,6 +148,20 @@ fn large_service(number: usize) -> Value {
         },
         "spec": {"ports": [{"port": 80}]},
     })
+}
+
+/// Returns 63 letters and digits that depend on `seed`. The store cannot compress them much, as it
+/// would do with repeated text in a large mesh.
+fn random_word(seed: &str) -> String {
+    let alphabet: Vec<char> = ('0'..='9').chain('a'..='z').chain('A'..='Z').collect();
+
+    let letters = (0..63).map(|position| {
+        let mut hasher = DefaultHasher::new();
+        (seed, position).hash(&mut hasher);
+        let [byte, ..] = hasher.finish().to_le_bytes();
+        alphabet[usize::from(byte) % alphabet.len()]
+    });
+    letters.collect()
 }
 
 /// Waits until a store has `count` large services in its `state` or its `cache`. Returns the store's revision.
