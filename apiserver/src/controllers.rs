@@ -2,11 +2,11 @@
 //!
 //! They are only active on the replica that holds the publisher lock.
 
-mod bgp_status;
 mod gateways;
 mod imports;
 mod load_balancer_ips;
 mod node_cidrs;
+mod object_status;
 mod policy_status;
 mod refused_policies;
 mod startup;

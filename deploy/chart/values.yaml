@@ -128,7 +128,7 @@ externalIPs:
 loadBalancer:
   # IP pool for `LoadBalancer` services, such as `192.0.2.10-192.0.2.20` or `192.0.2.0/28`. Without
   # BGP, the addresses must be in a node subnet, where nodes announce them with ARP and NDP. Leave
-  # empty to use another implementation, such as MetalLB.
+  # empty to use only `CiliumLoadBalancerIPPool` objects, or another implementation such as MetalLB.
   pool: []
   # Assign pool addresses to services without a `loadBalancerClass`. If false, only services of
   # class `landbridge.io/l2-announcer` or `landbridge.io/bgp` get an address.

@@ -143,8 +143,8 @@ pub struct NetworkArgs {
     /// IP pool for LoadBalancer services. Without BGP, it must be in a node subnet, where nodes
     /// announce the IPs with ARP and NDP (repeatable, or separated by commas)
     ///
-    /// Ranges such as 192.0.2.10-192.0.2.20 and 192.0.2.0/28, of one IP family or both. Without this flag, other load
-    /// balancers assign addresses. Nothing else may use these addresses.
+    /// Ranges such as 192.0.2.10-192.0.2.20 and 192.0.2.0/28, of one IP family or both. Cilium's pool
+    /// objects add further addresses. Nothing else may use these addresses.
     #[arg(long, value_name = "RANGE", value_delimiter = ',')]
     pub load_balancer_pool: Vec<AddressRange>,
 

@@ -16,10 +16,11 @@ use landbridge_daemon::chain;
 use landbridge_daemon::chart::translate_flags;
 use landbridge_kvstore_client::{Backoff, KvClient};
 use landbridge_kvstore_schema::{LandbridgeRecord as _, NamespacedName, ReuseRecord, rfc3339};
+use landbridge_objects::addresses::ClusterCidrs;
 use landbridge_objects::control_plane::{
     AssignedIps, LoadBalancerIps, Released, assign_load_balancer_ips,
 };
-use landbridge_objects::load_balancer_pool::LoadBalancerPool;
+use landbridge_objects::load_balancer_pool::AddressPools;
 use landbridge_objects::{AddressCondition, LatestObjects, LoadBalancer, Objects, Service};
 use serde_json::{Value, json};
 use tokio::sync::watch;
@@ -29,7 +30,7 @@ use tracing::{info, warn};
 /// How long to batch changes of Kubernetes objects, because a rollout changes many objects at once.
 const DEBOUNCE_TIME: Duration = Duration::from_millis(50);
 
-/// Assigns IPs from `pool` to `LoadBalancer` services while this replica is the publisher.
+/// Assigns IPs from the pools to `LoadBalancer` services while this replica is the publisher.
 pub struct LoadBalancerAssigner {
     pub client: Client,
     /// The store in which the IPs that services have released are saved, so that a replica that
@@ -37,8 +38,10 @@ pub struct LoadBalancerAssigner {
     pub store: Option<KvClient>,
     pub objects: LatestObjects,
     pub is_publisher: watch::Receiver<bool>,
-    pub pool: LoadBalancerPool,
-    /// Reports one message for each service that cannot get a load balancer IP, giving the reason.
+    /// The pool in the apiserver's settings, and the CIDRs that no pool may overlap.
+    pub cidrs: ClusterCidrs,
+    /// Reports one message for each service that cannot get a load balancer IP, and for each pool
+    /// that is in conflict.
     pub problems: watch::Sender<Vec<String>>,
 }
 
@@ -53,7 +56,7 @@ struct Assignments {
 }
 
 impl LoadBalancerAssigner {
-    /// Reconciles the load balancer IPs whenever services or nodes change, and retries failed
+    /// Reconciles the load balancer IPs whenever services, nodes or pools change, and retries failed
     /// status updates with backoff. Pauses while this replica is not the publisher.
     ///
     /// # Errors
@@ -115,21 +118,18 @@ impl LoadBalancerAssigner {
     /// that got no IP. Returns whether the Kubernetes API accepted all status updates.
     async fn reconcile(&self, objects: &Objects, assignments: &mut Assignments) -> bool {
         let previously_released = assignments.released.clone();
-        add_known(&mut assignments.ips, objects);
-        let assigned = assign_load_balancer_ips(
-            objects,
-            &assignments.ips,
-            &mut assignments.released,
-            &self.pool,
-        );
+        let pools = AddressPools::new(&self.cidrs, objects);
+        add_known(&mut assignments.ips, objects, &pools);
+        let assigned =
+            assign_load_balancer_ips(objects, &assignments.ips, &mut assignments.released, &pools);
 
-        let is_written = self.write(objects, &assigned).await;
+        let is_written = self.write(objects, &pools, &assigned).await;
         if assignments.released != previously_released {
             self.save_released(&assignments.released).await;
         }
 
-        self.problems
-            .send_replace(assigned.problems.into_values().collect());
+        let problems = pools.problems().chain(assigned.problems.into_values());
+        self.problems.send_replace(problems.collect());
         assignments.ips = assigned.ips;
         is_written
     }
@@ -157,7 +157,7 @@ impl LoadBalancerAssigner {
 
     /// Updates each Service status that differs from the assigned addresses. Returns whether the
     /// Kubernetes API accepted all updates.
-    async fn write(&self, objects: &Objects, assigned: &AssignedIps) -> bool {
+    async fn write(&self, objects: &Objects, pools: &AddressPools, assigned: &AssignedIps) -> bool {
         let mut is_written = true;
         for (name, service) in &objects.services {
             let Some(load_balancer) = service.load_balancer.as_deref() else {
@@ -165,7 +165,7 @@ impl LoadBalancerAssigner {
             };
             let ips = assigned.ips.get(name).cloned().unwrap_or_default();
             let problem = assigned.problems.get(name);
-            let status = if self.pool.serves(load_balancer) {
+            let status = if pools.serves(load_balancer) {
                 assigned_status(load_balancer, &ips, problem)
             } else {
                 released_status(load_balancer)
@@ -221,21 +221,30 @@ impl LoadBalancerAssigner {
 
 /// Whether the objects that load balancer IP assignment depends on are unchanged.
 fn is_same(known: &Objects, latest: &Objects) -> bool {
-    known.services.ptr_eq(&latest.services) && known.nodes.ptr_eq(&latest.nodes)
+    known.services.ptr_eq(&latest.services)
+        && known.nodes.ptr_eq(&latest.nodes)
+        && known.ip_pools.ptr_eq(&latest.ip_pools)
+        && known.service_cidrs.ptr_eq(&latest.service_cidrs)
+        && known.invalid_objects == latest.invalid_objects
 }
 
 /// Adopts the load balancer IPs in each service's status as its previous assignment, unless this
 /// replica already remembers an assignment for the service.
-fn add_known(previous_ips: &mut LoadBalancerIps, objects: &Objects) {
+fn add_known(previous_ips: &mut LoadBalancerIps, objects: &Objects, pools: &AddressPools) {
     for (name, service) in &objects.services {
-        let assigned = service
-            .load_balancer
-            .iter()
-            .map(|balancer| &balancer.assigned);
-        for assigned in assigned.filter(|assigned| !assigned.is_empty()) {
-            previous_ips
-                .entry(name.clone())
-                .or_insert_with(|| assigned.clone());
+        let Some(load_balancer) = &service.load_balancer else {
+            continue;
+        };
+
+        let is_inherited = load_balancer.is_foreign && pools.serves(load_balancer);
+        let addresses = if is_inherited {
+            &load_balancer.assigned_by_cilium
+        } else {
+            &load_balancer.assigned
+        };
+        if !addresses.is_empty() {
+            let entry = previous_ips.entry(name.clone());
+            entry.or_insert_with(|| addresses.clone());
         }
     }
 }

@@ -5,7 +5,7 @@ use landbridge_kvstore_client::KvClient;
 use landbridge_objects::LatestObjects;
 use tokio::sync::watch;
 
-use super::bgp_status::report_bgp_objects;
+use super::object_status::ObjectStatusReporter;
 use super::{
     GatewayController, ImportController, LoadBalancerAssigner, assign_node_cidrs,
     report_refused_policies, report_service_policies,
@@ -37,12 +37,8 @@ pub(crate) fn start(cluster: &ClusterContext<'_>, publishing: &Publishing, tasks
         controllers.start_gateways(problems.gateways.clone());
     }
     controllers.start_policy_status();
-    if !settings.cidrs.load_balancers.ranges.is_empty() {
-        controllers.start_load_balancer_addresses(problems.addresses.clone());
-    }
-    if settings.bgp.reads_objects {
-        controllers.start_bgp_status();
-    }
+    controllers.start_load_balancer_addresses(problems.addresses.clone());
+    controllers.start_object_status();
     controllers.start_node_cidrs();
 }
 
@@ -105,7 +101,7 @@ impl Controllers<'_> {
             store: Some(self.store.clone()),
             objects: self.objects.clone(),
             is_publisher: self.is_publisher.clone(),
-            pool: self.settings.cidrs.load_balancers.clone(),
+            cidrs: self.settings.cidrs.clone(),
             problems,
         };
         self.tasks
@@ -114,16 +110,17 @@ impl Controllers<'_> {
             });
     }
 
-    fn start_bgp_status(&mut self) {
-        let reporter = report_bgp_objects(
-            self.kubernetes.clone(),
-            self.objects.clone(),
-            self.settings.bgp.clone(),
-            self.is_publisher.clone(),
-        );
+    fn start_object_status(&mut self) {
+        let reporter = ObjectStatusReporter {
+            client: self.kubernetes.clone(),
+            objects: self.objects.clone(),
+            bgp: self.settings.bgp.clone(),
+            cidrs: self.settings.cidrs.clone(),
+            is_publisher: self.is_publisher.clone(),
+        };
         self.tasks
-            .spawn_cancellable("status of BGP objects", async {
-                reporter.await.map(|never| match never {})
+            .spawn_cancellable("status of BGP and pool objects", async {
+                reporter.run().await.map(|never| match never {})
             });
     }
 

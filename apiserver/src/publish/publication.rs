@@ -38,6 +38,7 @@ use landbridge_objects::control_plane::Allocations;
 use landbridge_objects::gateway::Plan;
 use landbridge_objects::identities::{IdentityAllocator, identity_labels, labels_with};
 use landbridge_objects::label_keys::NAMESPACE_LABEL;
+use landbridge_objects::load_balancer_pool::AddressPools;
 use landbridge_objects::selectors::labels_besides_identities;
 use landbridge_objects::{EndpointSlice, Objects, Pod, PolicyName};
 
@@ -92,6 +93,7 @@ pub struct Publication {
     facts: ClusterFacts,
     objects: Objects,
     allocations: Allocations,
+    address_pools: AddressPools,
     protected: ProtectedRecords,
     identities: IdentityAllocator,
     /// The number at which the next publisher resumes allocating security identities. It is saved
@@ -152,6 +154,7 @@ impl Publication {
             facts,
             objects: Objects::default(),
             allocations: Allocations::default(),
+            address_pools: AddressPools::default(),
             protected: ProtectedRecords::default(),
             saved_cursor: None,
             addresses: AddressOwners::default(),
@@ -284,7 +287,7 @@ impl Publication {
     pub fn set_objects(&mut self, objects: Objects, allocations: Allocations) {
         // Some changes cannot be traced to individual objects, so they require comparing all
         // records with the store. These are changes to the allocated IPs and ports, the service
-        // CIDRs, or the set of records that are protected from deletion.
+        // CIDRs, the pools, or the set of records that are protected from deletion.
         let protected = ProtectedRecords::of(&objects);
         if allocations != self.allocations {
             self.pending
@@ -296,6 +299,10 @@ impl Publication {
         self.pending.compares_all |=
             protected != self.protected || service_cidrs(&objects) != service_cidrs(&self.objects);
 
+        let address_pools = AddressPools::new(&self.facts.cidrs, &objects);
+        self.pending.compares_all |= address_pools != self.address_pools;
+
+        self.address_pools = address_pools;
         self.protected = protected;
         self.allocations = allocations;
         let old_objects = std::mem::replace(&mut self.objects, objects);

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::SystemTime;
 
 use landbridge_kvstore_schema::{
-    AddressRange, AddressType, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode,
+    AddressType, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode,
     EndpointSlicesExportMode, Family, Identity, IpIdentityPair, IpOrPrefix, IpPrefix, Kind, Labels,
     LandbridgeKey, LandbridgeRecord, NamespacedName, Node as NodeRecord, NodeAddress, NodeKeys,
     NumericIdentity, Origin, ReuseRecord, ServiceCidrs, SharedFacts, Translation,
@@ -17,6 +17,7 @@ use landbridge_objects::addresses::{ClusterCidrs, Ipam, comma_separated, service
 use landbridge_objects::bgp::BgpSettings;
 use landbridge_objects::control_plane::{Allocations, ReleasedAllocations};
 use landbridge_objects::identities::LabelFilter;
+use landbridge_objects::load_balancer_pool::AddressPools;
 use landbridge_objects::{Node, Objects, Pod};
 
 /// The settings of the cluster and of this apiserver that are not derived from Kubernetes objects.
@@ -255,10 +256,9 @@ pub(super) fn cluster_records(
         version: facts.version.clone(),
         pod_cidrs: facts.cidrs.pods.clone(),
     };
-    let pool = &facts.cidrs.load_balancers.ranges;
     let services = ServiceCidrs {
         cidrs: service_cidrs(&facts.cidrs, Some(objects)),
-        load_balancer_pool: pool.iter().flat_map(AddressRange::cidrs).collect(),
+        load_balancer_pool: AddressPools::new(&facts.cidrs, objects).cidrs().collect(),
     };
 
     [

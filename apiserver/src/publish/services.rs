@@ -9,6 +9,7 @@ use landbridge_kvstore_schema::{
     LocalService, Protocol, ServicePort, Zone, count_backends,
 };
 use landbridge_objects::addresses::ExternalIps;
+use landbridge_objects::load_balancer_pool::AddressPools;
 use landbridge_objects::{Endpoint, EndpointSlice, FailoverSettings, Service};
 
 use super::cilium_peers::CiliumPeers;
@@ -157,6 +158,7 @@ impl<'a> ServiceBackends<'a> {
     fn refused_external_ips(
         &self,
         facts: &ClusterFacts,
+        pools: &AddressPools,
     ) -> impl Iterator<Item = (IpAddr, &'static str)> {
         let ExternalIps {
             is_enabled,
@@ -167,7 +169,7 @@ impl<'a> ServiceBackends<'a> {
             let mut frontends = self.service.ports.iter().map(|port| (address, port.port.get()).into());
             let reason = if !is_enabled {
                 "external IPs are turned off in this cluster; an administrator can set --external-ips"
-            } else if facts.cidrs.load_balancers.contains(address) {
+            } else if pools.contains(address) {
                 "it is in the load balancer pool; use type LoadBalancer, and request it with loadBalancerIP"
             } else if facts.cidrs.service_cidrs().chain(facts.cidrs.pods.iter().copied()).any(|cidr| cidr.contains(address)) {
                 "it is in a service CIDR or pod CIDR of this cluster"
@@ -183,8 +185,7 @@ impl<'a> ServiceBackends<'a> {
     }
 
     /// Returns the service record that the agents of this cluster read.
-    pub(super) fn local(&self, facts: &ClusterFacts) -> LocalService {
-        let pool = &facts.cidrs.load_balancers;
+    pub(super) fn local(&self, facts: &ClusterFacts, pools: &AddressPools) -> LocalService {
         let Service {
             ports,
             global,
@@ -222,21 +223,23 @@ impl<'a> ServiceBackends<'a> {
         // user listed in `externalIPs`. Then remove the `externalIPs` that this cluster refuses.
         let mut external = external.clone();
         external.assigned = &external.addresses - &self.declared_addresses().collect();
-        for (address, _) in self.refused_external_ips(facts) {
+        for (address, _) in self.refused_external_ips(facts, pools) {
             external.addresses.remove(&address);
         }
 
-        // Nodes only announce the load balancer IPs that come from this cluster's own pool.
+        // Nodes only announce the load balancer IPs that come from this cluster's own pools.
         let load_balancer = self
             .service
             .load_balancer
             .iter()
-            .filter(|balancer| pool.serves(balancer) && balancer.allows_l2());
+            .filter(|balancer| pools.serves(balancer) && balancer.allows_l2());
         let assigned_ips = load_balancer
             .flat_map(|balancer| &balancer.assigned)
             .copied();
         external.announced = assigned_ips
-            .filter(|address| external.addresses.contains(address) && pool.contains(*address))
+            .filter(|address| {
+                external.addresses.contains(address) && pools.may_keep(self.service, *address)
+            })
             .collect();
 
         LocalService {
@@ -365,11 +368,15 @@ impl<'a> ServiceBackends<'a> {
     }
 
     /// Returns problem messages for the settings of the service that have no effect.
-    pub(super) fn problems(&self, facts: &ClusterFacts) -> impl Iterator<Item = String> {
+    pub(super) fn problems(
+        &self,
+        facts: &ClusterFacts,
+        pools: &AddressPools,
+    ) -> impl Iterator<Item = String> {
         let name = &self.service.name;
 
         // Report only the first refused external IP, because a service can have thousands.
-        let refused_ip = self.refused_external_ips(facts).next();
+        let refused_ip = self.refused_external_ips(facts, pools).next();
         let external_ip_problem = refused_ip.map(|(address, reason)| {
             format!("service {name} ignores its external IP {address}, because {reason}")
         });

@@ -489,7 +489,7 @@ impl Rollout<'_> {
         const PART_OF: &str = "app.kubernetes.io/part-of";
         for text in POLICY_CRDS
             .into_iter()
-            .chain(chart::BGP_CRDS)
+            .chain(chart::LOAD_BALANCER_CRDS)
             .chain(chart::MCS_CRDS)
         {
             let bundled_crd = chart::parse(text)?;

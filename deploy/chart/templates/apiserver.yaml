@@ -72,10 +72,10 @@ rules:
   - {apiGroups: [""], resources: [nodes], verbs: [get, patch]}
   # To update the NetworkUnavailable condition of nodes
   - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
-  {{- if .Values.loadBalancer.pool }}
   # To assign load balancer IPs
+  - {apiGroups: [cilium.io], resources: [ciliumloadbalancerippools], verbs: [list, watch]}
+  - {apiGroups: [cilium.io], resources: [ciliumloadbalancerippools/status], verbs: [patch]}
   - {apiGroups: [""], resources: [services/status], verbs: [patch]}
-  {{- end }}
   # To authenticate certificate requests from agents and logins from clusterctl
   - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}
   # Connected clusters
@@ -271,8 +271,8 @@ spec:
             {{- end }}
             {{- if .Values.loadBalancer.pool }}
             - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_POOL, value: {{ join "," .Values.loadBalancer.pool | quote }}}
-            - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_DEFAULT, value: {{ .Values.loadBalancer.isDefault | quote }}}
             {{- end }}
+            - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_DEFAULT, value: {{ .Values.loadBalancer.isDefault | quote }}}
             - {name: LANDBRIDGE_APISERVER_BGP_OBJECTS, value: {{ .Values.bgpControlPlane.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_BGP_SECRETS_NAMESPACE, value: {{ quote .Values.bgpControlPlane.secretsNamespace.name }}}
             {{- if .Values.bgp.peers }}

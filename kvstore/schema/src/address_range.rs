@@ -23,6 +23,48 @@ pub struct AddressRange {
 pub struct InvalidAddressRange(String);
 
 impl AddressRange {
+    /// Returns the addresses from `first` to `last`, or `None` if these have different IP families or
+    /// the wrong order.
+    pub fn new(first: IpAddr, last: IpAddr) -> Option<Self> {
+        let is_valid = first.is_ipv4() == last.is_ipv4() && first <= last;
+        is_valid.then(|| Self {
+            text: format!("{first}-{last}"),
+            first,
+            last,
+        })
+    }
+
+    /// Returns all addresses of `cidr`, including its network and broadcast address.
+    pub fn of_cidr(cidr: IpPrefix) -> Self {
+        let host_bits = match cidr {
+            IpPrefix::V4(cidr) => cidr.last_host(),
+            IpPrefix::V6(cidr) => cidr.last_host(),
+        };
+        let first = cidr.network();
+
+        Self {
+            text: cidr.to_string(),
+            first,
+            last: with_number(first, number(first) | host_bits),
+        }
+    }
+
+    /// Returns the range without its first and last address, unless it has at most two addresses.
+    #[must_use]
+    pub fn without_ends(self) -> Self {
+        let first = number(self.first);
+        let last = number(self.last);
+        if last - first < 2 {
+            return self;
+        }
+
+        Self {
+            first: with_number(self.first, first + 1),
+            last: with_number(self.last, last - 1),
+            ..self
+        }
+    }
+
     pub fn is_ipv4(&self) -> bool {
         self.first.is_ipv4()
     }
@@ -34,6 +76,11 @@ impl AddressRange {
     /// Whether the range has an address in common with `cidr`.
     pub fn overlaps(&self, cidr: &IpPrefix) -> bool {
         self.contains(cidr.network()) || cidr.contains(self.first)
+    }
+
+    /// Whether the two ranges have an address in common.
+    pub fn intersects(&self, other: &Self) -> bool {
+        self.contains(other.first) || other.contains(self.first)
     }
 
     /// Returns the smallest set of CIDRs that covers exactly this address range.
@@ -68,6 +115,14 @@ fn number(address: IpAddr) -> u128 {
     }
 }
 
+/// Returns the address with this `number` in the IP family of `example`.
+fn with_number(example: IpAddr, number: u128) -> IpAddr {
+    match example {
+        IpAddr::V4(_) => Ipv4Addr::from_number(number).map_or(example, IpAddr::V4),
+        IpAddr::V6(_) => IpAddr::V6(Ipv6Addr::from_bits(number)),
+    }
+}
+
 impl FromStr for AddressRange {
     type Err = InvalidAddressRange;
 
@@ -87,15 +142,12 @@ impl FromStr for AddressRange {
             parse_address(text).map(|single| (single, single))
         };
 
-        let is_valid =
-            |(first, last): &(IpAddr, IpAddr)| first.is_ipv4() == last.is_ipv4() && first <= last;
-        let (first, last) = bounds
-            .filter(is_valid)
+        let range = bounds
+            .and_then(|(first, last)| Self::new(first, last))
             .ok_or_else(|| InvalidAddressRange(text.to_owned()))?;
         Ok(Self {
             text: text.to_owned(),
-            first,
-            last,
+            ..range
         })
     }
 }

@@ -140,12 +140,8 @@ fn missing_peer_config(name: &ObjectName) -> String {
     )
 }
 
-/// Returns why a BGP object is not used as it is written, or `None` if it is.
+/// Returns why a valid BGP object is not used as it is written, or `None` if it is.
 pub fn problem_of(id: &ObjectId, objects: &Objects, settings: &BgpSettings) -> Option<String> {
-    if let Some(error) = objects.invalid_objects.get(id) {
-        return Some(format!("{error}; the last valid version stays in use"));
-    }
-
     let name = id.cluster_scoped_name()?;
     match Kind::named(id.kind())? {
         Kind::BgpPeerConfig => {

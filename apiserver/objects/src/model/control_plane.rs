@@ -29,6 +29,7 @@ use landbridge_kvstore_schema::{IpPrefix, LocalService, NamespacedName, ObjectNa
 
 use super::{Objects, update_all};
 use crate::model::addresses::{ClusterCidrs, Ipam, overlap};
+use crate::model::load_balancer_pool::AddressPools;
 
 pub use load_balancer_ips::{AssignedIps, LoadBalancerIps, assign as assign_load_balancer_ips};
 pub use released::{Released, ReleasedAllocations};
@@ -171,17 +172,19 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
     );
     remove_unusable_external_addresses(&mut objects, &mut problems);
 
+    let pools = AddressPools::new(cidrs, &objects);
     let assignment = assign_load_balancer_ips(
         &objects,
         &earlier.load_balancer_ips,
         &mut released.load_balancer_ips,
-        &cidrs.load_balancers,
+        &pools,
     );
     update_all(&mut objects.services, |name, service| {
         if let Some(ips) = assignment.ips.get(name) {
             service.set_load_balancer_ips(ips);
         }
     });
+    problems.extend(pools.problems());
     problems.extend(assignment.problems.into_values());
     let load_balancer_ips = assignment.ips;
 

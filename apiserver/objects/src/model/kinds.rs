@@ -13,10 +13,11 @@ use landbridge_kvstore_schema::{NamespacedName, ObjectName};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use self::Origin::{Always, ForBgp, ForGateways, InManifests, InNewerApi, WithCrd};
+use self::Origin::{Always, ForAddresses, ForBgp, ForGateways, InManifests, InNewerApi, WithCrd};
 use self::Scope::{Cluster, Namespaced};
 use super::bgp;
 use super::gateway::{CertificateSource, types};
+use super::load_balancer_pool::IpPool;
 use super::{
     CidrGroup, EndpointSlice, Endpoints, FieldError, NamedPolicy, Namespace, Node, ObjectId,
     ObjectMap, Pod, PolicyName, Prefilter, Service, ServiceCidr, ServiceExport, ServicePolicy,
@@ -199,6 +200,10 @@ kinds! {
     prefilters: ObjectName => Prefilter(Prefilter) {
         Prefilter: "landbridge.io/v1alpha1", "Prefilter", "prefilters", Cluster, WithCrd, untyped Prefilter::from_kubernetes;
     }
+    ip_pools: ObjectName => IpPool(IpPool) {
+        IpPool: "cilium.io/v2", "CiliumLoadBalancerIPPool", "ciliumloadbalancerippools", Cluster, ForAddresses,
+            untyped IpPool::from_kubernetes;
+    }
     bgp_cluster_configs: ObjectName => BgpClusterConfig(bgp::ClusterConfig) {
         BgpClusterConfig: "cilium.io/v2", "CiliumBGPClusterConfig", "ciliumbgpclusterconfigs", Cluster, ForBgp,
             untyped bgp::ClusterConfig::from_kubernetes;
@@ -290,6 +295,8 @@ enum Origin {
     Always,
     /// The kind is read from manifests, and from the Kubernetes API if its CRD is installed.
     WithCrd,
+    /// Like `WithCrd`, for a kind on which the load balancer addresses of services depend.
+    ForAddresses,
     /// The kind is read from manifests, and from the Kubernetes API if Gateway API support is enabled
     /// and the cluster serves the kind.
     ForGateways,
@@ -329,7 +336,7 @@ impl Kind {
                 }
                 ForGateways => apis.gateway_api,
                 ForBgp => apis.bgp.reads_objects,
-                Always | WithCrd | InNewerApi => true,
+                Always | WithCrd | ForAddresses | InNewerApi => true,
             })
     }
 
@@ -362,14 +369,14 @@ impl Kind {
     pub const fn is_optional(self) -> bool {
         matches!(
             self.row().origin,
-            WithCrd | ForGateways | ForBgp | InNewerApi
+            WithCrd | ForAddresses | ForGateways | ForBgp | InNewerApi
         )
     }
 
     /// Whether an object of this kind stays in use when it is replaced by an invalid version in
-    /// Kubernetes. Otherwise, a typing error would withdraw all routes of the cluster.
+    /// Kubernetes. Otherwise, a typing error would withdraw all routes or addresses of the cluster.
     pub const fn keeps_last_valid_version(self) -> bool {
-        matches!(self.row().origin, ForBgp)
+        matches!(self.row().origin, ForAddresses | ForBgp)
     }
 
     pub const fn is_in_manifests(self) -> bool {

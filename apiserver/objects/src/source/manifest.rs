@@ -194,6 +194,7 @@ impl DeclaredObject<'_> {
             (Kind::BgpNodeOverride, "cilium.io/v2alpha1"),
             (Kind::BgpPeerConfig, "cilium.io/v2alpha1"),
             (Kind::CiliumCidrGroup, "cilium.io/v2alpha1"),
+            (Kind::IpPool, "cilium.io/v2alpha1"),
             (Kind::ServiceExport, "multicluster.x-k8s.io/v1alpha1"),
         ];
         let is_supported_version = version == api_version

@@ -121,14 +121,16 @@ impl Publication {
         let mut routable = RoutableService::default();
         let external = &record.external;
 
-        let pool = &self.facts.cidrs.load_balancers;
+        let pools = &self.address_pools;
         if let Some(load_balancer) = &service.load_balancer
-            && pool.serves(load_balancer)
+            && pools.serves(load_balancer)
             && load_balancer.allows_bgp()
         {
             let assigned = load_balancer.assigned.intersection(&external.addresses);
-            routable.load_balancer_ips =
-                assigned.copied().filter(|ip| pool.contains(*ip)).collect();
+            routable.load_balancer_ips = assigned
+                .copied()
+                .filter(|ip| pools.may_keep(service, *ip))
+                .collect();
         }
 
         // The record has only the external IPs within these CIDRs.

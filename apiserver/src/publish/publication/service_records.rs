@@ -216,7 +216,9 @@ impl Publication {
         let mut records = encode_to_fit(name, &mut backends, room_bytes, |backends| {
             self.encode_service(service, backends, audience)
         });
-        records.problems.extend(backends.problems(&self.facts));
+        records
+            .problems
+            .extend(backends.problems(&self.facts, &self.address_pools));
 
         if let Some((applied_policy, Some(ignored_policy))) = policy {
             let used = &applied_policy.name.name;
@@ -236,7 +238,7 @@ impl Publication {
         audience: Audience,
     ) -> Records {
         let mut records = Records::default();
-        let mut local_service = backends.local(&self.facts);
+        let mut local_service = backends.local(&self.facts, &self.address_pools);
         local_service.external.routable = self.routable(service, &local_service);
         records.landbridge(&LocalService::key(&service.name), &local_service);
 

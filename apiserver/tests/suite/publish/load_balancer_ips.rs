@@ -3,10 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use landbridge_objects::addresses::ClusterCidrs;
 use landbridge_objects::control_plane::{
     AssignedIps, LoadBalancerIps, Released, assign_load_balancer_ips,
 };
-use landbridge_objects::load_balancer_pool::LoadBalancerPool;
+use landbridge_objects::load_balancer_pool::{AddressPools, LoadBalancerPool};
 use landbridge_objects::{ClusterIps, LoadBalancer, Objects, RequestedAddress, Service};
 use proptest::prelude::*;
 
@@ -50,8 +51,17 @@ fn service(name: &str, families: [bool; 2], requested: Option<u8>) -> Service {
     }
 }
 
+fn pools(settings: LoadBalancerPool, objects: &Objects) -> AddressPools {
+    let cidrs = ClusterCidrs {
+        load_balancers: settings,
+        ..ClusterCidrs::default()
+    };
+    AddressPools::new(&cidrs, objects)
+}
+
 fn assign(objects: &Objects, earlier: &LoadBalancerIps) -> AssignedIps {
-    assign_load_balancer_ips(objects, earlier, &mut Released::default(), &pool())
+    let pools = pools(pool(), objects);
+    assign_load_balancer_ips(objects, earlier, &mut Released::default(), &pools)
 }
 
 fn any_services() -> impl Strategy<Value = Objects> {
@@ -79,7 +89,7 @@ proptest! {
             let assigned = assign(&objects, &earlier);
             let all: Vec<_> = assigned.ips.values().flatten().collect();
             prop_assert_eq!(all.iter().collect::<BTreeSet<_>>().len(), all.len());
-            prop_assert!(all.iter().all(|address| pool().contains(**address)));
+            prop_assert!(all.iter().all(|address| pools(pool(), &objects).contains(**address)));
             for (name, service) in &objects.services {
                 let own = assigned.ips.get(name).cloned().unwrap_or_default();
                 let requested = &service.load_balancer.as_ref().unwrap().requested;
@@ -127,7 +137,7 @@ fn services_of_other_load_balancers_get_nothing() {
             &declared(),
             &BTreeMap::new(),
             &mut Released::default(),
-            &pool,
+            &pools(pool, &declared()),
         );
         assigned
             .ips
@@ -146,7 +156,7 @@ fn services_of_other_load_balancers_get_nothing() {
             &declared(),
             &BTreeMap::new(),
             &mut Released::default(),
-            &none
+            &pools(none, &declared())
         ),
         AssignedIps::default()
     );

@@ -2,6 +2,7 @@
 
 use landbridge_apiserver::controllers::LoadBalancerAssigner;
 use landbridge_lab::{SimulatedKubernetesApi, wait_until_async};
+use landbridge_objects::addresses::ClusterCidrs;
 use landbridge_objects::load_balancer_pool::LoadBalancerPool;
 use landbridge_objects::source::{Source, connect_kubernetes};
 use serde_json::{Value, json};
@@ -59,9 +60,12 @@ impl Cluster {
             store: None,
             objects: source.objects(),
             is_publisher: receiver,
-            pool: LoadBalancerPool {
-                ranges: vec!["192.0.2.1-192.0.2.2".parse().unwrap()],
-                is_default: true,
+            cidrs: ClusterCidrs {
+                load_balancers: LoadBalancerPool {
+                    ranges: vec!["192.0.2.1-192.0.2.2".parse().unwrap()],
+                    is_default: true,
+                },
+                ..ClusterCidrs::default()
             },
             problems: sender,
         };

@@ -47,12 +47,14 @@ pub(super) const MCS_CRDS: [&str; 2] = [
     include_str!("../../../../deploy/crds/multicluster.x-k8s.io_serviceexports.yaml"),
     include_str!("../../../../deploy/crds/multicluster.x-k8s.io_serviceimports.yaml"),
 ];
-/// The CRDs of Cilium's BGP objects. A cluster may already have Cilium's own CRDs instead.
-pub(super) const BGP_CRDS: [&str; 4] = [
+/// The CRDs of Cilium's objects for load balancers and BGP. A cluster may already have Cilium's own
+/// CRDs instead.
+pub(super) const LOAD_BALANCER_CRDS: [&str; 5] = [
     include_str!("../../../../deploy/crds/cilium.io_ciliumbgpadvertisements.yaml"),
     include_str!("../../../../deploy/crds/cilium.io_ciliumbgpclusterconfigs.yaml"),
     include_str!("../../../../deploy/crds/cilium.io_ciliumbgpnodeconfigoverrides.yaml"),
     include_str!("../../../../deploy/crds/cilium.io_ciliumbgppeerconfigs.yaml"),
+    include_str!("../../../../deploy/crds/cilium.io_ciliumloadbalancerippools.yaml"),
 ];
 const CRDS: [&str; 3] = [
     include_str!("../../../../deploy/crds/landbridge.io_meshpeers.yaml"),

@@ -1,24 +1,22 @@
-//! Assigns IPs from the pool to services of type `LoadBalancer`, one per address family.
+//! Assigns IPs from the pools to services of type `LoadBalancer`, one per address family.
 //!
-//! - A service keeps its addresses for as long as it asks for them.
+//! - A service keeps its addresses for as long as it asks for them and their pool selects it.
 //! - No two services share an address. A service never gets a node IP or an address that another
 //!   load balancer has assigned.
 //! - Addresses in `externalIPs` are not reserved, because any tenant can set that field.
-//! - The addresses of each family are a [shared pool](crate::model::shared_pool).
+//! - The addresses of each family in a pool without a selector are a
+//!   [shared pool](crate::model::shared_pool).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{AddressRange, IpPrefix, NamespacedName};
 
-use super::allocator::{Allocator, Item as _};
+use super::allocator::Item as _;
 use super::released::Released;
-use crate::model::load_balancer_pool::LoadBalancerPool;
-use crate::model::shared_pool::SharedPool;
+use crate::model::load_balancer_pool::{AddressPools, Pool};
+use crate::model::shared_pool::{Reserved, SharedPool};
 use crate::model::{LoadBalancer, Objects, Service};
-
-const SHORTAGE_ADVICE: &str =
-    "delete unused services of type LoadBalancer, or add a range to --load-balancer-pool";
 
 /// The load balancer IPs of each service.
 pub type LoadBalancerIps = BTreeMap<NamespacedName, BTreeSet<IpAddr>>;
@@ -31,186 +29,384 @@ pub struct AssignedIps {
     pub problems: BTreeMap<NamespacedName, String>,
 }
 
-/// A service that needs load balancer IPs from the pool.
+/// A service that needs load balancer IPs from the pools.
+#[derive(Clone, Copy)]
 struct Client<'a> {
     service: &'a Service,
     load_balancer: &'a LoadBalancer,
 }
 
-impl Client<'_> {
-    fn request(&self, is_ipv4: bool) -> Option<IpAddr> {
-        self.load_balancer
-            .requested
-            .iter()
-            .copied()
-            .find(|address| address.is_ipv4() == is_ipv4)
-    }
-
-    /// Whether the service may keep a load balancer IP: it must still use that address family and must
-    /// not request a different IP.
-    fn may_keep(&self, address: IpAddr) -> bool {
-        self.has_family(address.is_ipv4())
-            && self
-                .request(address.is_ipv4())
-                .is_none_or(|requested| requested == address)
-    }
-
-    fn has_family(&self, is_ipv4: bool) -> bool {
-        self.service
-            .cluster_ips
-            .given()
-            .any(|address| address.is_ipv4() == is_ipv4)
-    }
+/// Who has an address.
+enum Holder<'a> {
+    /// A node, or a service whose address the pools do not manage at present. The text names it.
+    Other(String),
+    Client(Client<'a>),
 }
 
-/// Assigns load balancer IPs to all services that `pool` serves. Services keep their `earlier` IPs
+/// The addresses of one IP family in one pool.
+struct Supply<'a> {
+    pool: &'a Pool,
+    is_ipv4: bool,
+    /// The addresses that have not been tried yet, in the order in which they are assigned.
+    candidates: Box<dyn Iterator<Item = IpAddr> + 'a>,
+    shares: SharedPool,
+}
+
+/// The state of one run of [`assign`].
+struct Assignment<'a> {
+    pools: &'a AddressPools,
+    holders: BTreeMap<IpAddr, Holder<'a>>,
+    result: AssignedIps,
+}
+
+/// Assigns load balancer IPs to all services that `pools` serve. Services keep their `earlier` IPs
 /// where possible. IPs that are no longer used are added to `released`, and are reused last.
 pub fn assign(
     objects: &Objects,
     earlier: &LoadBalancerIps,
     released: &mut Released<IpAddr>,
-    pool: &LoadBalancerPool,
+    pools: &AddressPools,
 ) -> AssignedIps {
-    let mut assigned = AssignedIps::default();
-    if pool.ranges.is_empty() {
-        return assigned;
-    }
-
-    let mut clients: BTreeMap<&NamespacedName, Client<'_>> = BTreeMap::new();
-    for (name, service) in &objects.services {
-        if let Some(load_balancer) = service.load_balancer.as_deref()
-            && pool.serves(load_balancer)
-        {
-            let client = Client {
-                service,
-                load_balancer,
-            };
-            clients.insert(name, client);
-        }
-    }
+    let clients = clients_of(objects, pools);
+    let mut assignment = Assignment {
+        pools,
+        holders: BTreeMap::new(),
+        result: AssignedIps::default(),
+    };
 
     // Claim addresses in order of precedence: IPs already in use, then requested IPs, then free IPs.
-    let mut allocator = Allocator::new();
-    reserve_node_ips(objects, pool, &mut allocator);
-    keep_earlier(
-        objects,
-        earlier,
-        &clients,
-        pool,
-        &mut allocator,
-        &mut assigned,
-    );
-    reserve_foreign_ips(objects, pool, &mut allocator);
-    released.add(earlier.values().flatten(), assigned.ips.values().flatten());
-    assign_requested(&clients, pool, &mut allocator, &mut assigned);
-    assign_free(&clients, pool, released, &mut allocator, &mut assigned);
-    assigned
+    assignment.reserve_node_ips(objects);
+    assignment.keep_earlier(&clients, earlier);
+    assignment.keep_for_missing_services(objects, earlier);
+    assignment.reserve_foreign_ips(objects);
+
+    let kept = assignment.result.ips.values().flatten();
+    released.add(earlier.values().flatten(), kept);
+    if pools.pools().is_empty() {
+        return assignment.result;
+    }
+
+    let mut supplies = assignment.supplies(released);
+    for client in &clients {
+        for address in &client.load_balancer.requested {
+            assignment.assign_requested(*client, *address, &mut supplies);
+        }
+    }
+    for client in &clients {
+        for is_ipv4 in [true, false] {
+            assignment.assign_free(*client, is_ipv4, &mut supplies);
+        }
+    }
+    assignment.result
 }
 
-/// Reserves the node IPs that lie within the load balancer pool, so that no service gets them.
-fn reserve_node_ips(
-    objects: &Objects,
-    pool: &LoadBalancerPool,
-    allocator: &mut Allocator<IpAddr, String>,
-) {
-    for node in objects.nodes.values() {
-        let owner = format!("node {}", node.name);
-        for address in node
-            .addresses
-            .iter()
-            .filter(|address| pool.contains(address.ip))
+fn clients_of<'a>(objects: &'a Objects, pools: &AddressPools) -> Vec<Client<'a>> {
+    let mut clients = Vec::new();
+    for service in objects.services.values() {
+        if let Some(load_balancer) = service.load_balancer.as_deref()
+            && pools.serves(load_balancer)
         {
-            // The reservation fails if two nodes have the same IP. Ignore that error, because
-            // duplicate node IPs are reported elsewhere.
-            allocator.reserve(address.ip, &owner).ok();
+            clients.push(Client {
+                service,
+                load_balancer,
+            });
         }
+    }
+    clients
+}
+
+impl Client<'_> {
+    fn request(&self, is_ipv4: bool) -> Option<IpAddr> {
+        let mut requested = self.load_balancer.requested.iter().copied();
+        requested.find(|address| address.is_ipv4() == is_ipv4)
+    }
+
+    /// Whether the service still uses the family of `address`, and does not request a different IP.
+    fn wants(&self, address: IpAddr) -> bool {
+        let request = self.request(address.is_ipv4());
+        self.has_family(address.is_ipv4()) && request.is_none_or(|requested| requested == address)
+    }
+
+    fn has_family(&self, is_ipv4: bool) -> bool {
+        let mut cluster_ips = self.service.cluster_ips.given();
+        cluster_ips.any(|address| address.is_ipv4() == is_ipv4)
     }
 }
 
-/// Lets services keep their previous load balancer IPs, if the IPs still match their requests.
-fn keep_earlier(
-    objects: &Objects,
-    earlier: &LoadBalancerIps,
-    clients: &BTreeMap<&NamespacedName, Client<'_>>,
-    pool: &LoadBalancerPool,
-    allocator: &mut Allocator<IpAddr, String>,
-    assigned: &mut AssignedIps,
-) {
-    for (name, addresses) in earlier {
-        let may_keep = |address: &IpAddr| match clients.get(name) {
-            Some(client) => client.may_keep(*address),
-            // Keep the IP of a missing service while some objects are unreadable, because the service
-            // may still exist.
-            None => !objects.is_complete && !objects.services.contains_key(name),
+impl Supply<'_> {
+    /// Whether the pool gives `client` further addresses of this IP family.
+    fn is_open_for(&self, client: Client<'_>, is_ipv4: bool) -> bool {
+        self.is_ipv4 == is_ipv4 && self.pool.is_open && self.pool.selects(client.service)
+    }
+
+    /// Checks that `client` would not use an address that is reserved for other namespaces. A pool
+    /// with a selector has no reserve, because it may belong to a single namespace.
+    fn check_reserve(&self, client: Client<'_>) -> Result<(), String> {
+        if !self.pool.selects_all() {
+            return Ok(());
+        }
+
+        let result = self.shares.check_reserve(&client.service.name.namespace);
+        result.map_err(|reserved: Reserved| {
+            let advice = self.pool.advice_to_grow();
+            format!("{reserved}; delete unused services of type LoadBalancer, or {advice}")
+        })
+    }
+}
+
+impl<'a> Assignment<'a> {
+    /// Reserves the node IPs that lie within a pool, so that no service gets them.
+    fn reserve_node_ips(&mut self, objects: &Objects) {
+        for node in objects.nodes.values() {
+            for address in &node.addresses {
+                self.reserve(address.ip, || format!("node {}", node.name));
+            }
+        }
+    }
+
+    /// Lets services keep their previous load balancer IPs, if the IPs still match their requests.
+    fn keep_earlier(&mut self, clients: &[Client<'a>], earlier: &LoadBalancerIps) {
+        for client in clients {
+            for address in earlier.get(&client.service.name).into_iter().flatten() {
+                let may_keep =
+                    client.wants(*address) && self.pools.may_keep(client.service, *address);
+                if may_keep && self.check_available(*client, *address).is_ok() {
+                    self.give(*client, *address);
+                }
+            }
+        }
+    }
+
+    /// Keeps the IPs of missing services while some objects are unreadable, because these services
+    /// may still exist.
+    fn keep_for_missing_services(&mut self, objects: &Objects, earlier: &LoadBalancerIps) {
+        if objects.is_complete {
+            return;
+        }
+
+        for (name, addresses) in earlier {
+            if !objects.services.contains_key(name) {
+                for address in addresses {
+                    self.reserve(*address, || format!("service {name}"));
+                }
+                self.result.ips.insert(name.clone(), addresses.clone());
+            }
+        }
+    }
+
+    /// Reserves the addresses within the pools that other load balancers have assigned.
+    fn reserve_foreign_ips(&mut self, objects: &Objects) {
+        for (name, service) in &objects.services {
+            for address in &service.external.addresses {
+                // A service's external addresses also include its IPs from the pools.
+                let load_balancer = service.load_balancer.as_ref();
+                let is_ours = load_balancer.is_some_and(|state| state.assigned.contains(address));
+
+                if !is_ours && !service.external_ips.contains(address) {
+                    self.reserve(*address, || format!("service {name}"));
+                }
+            }
+        }
+    }
+
+    /// Returns the addresses of each pool and IP family, in the order in which they are assigned.
+    fn supplies(&self, released: &'a Released<IpAddr>) -> Vec<Supply<'a>> {
+        let mut supplies = Vec::new();
+        for pool in self.pools.pools() {
+            for is_ipv4 in [true, false] {
+                if pool.addresses(is_ipv4).next().is_some() {
+                    supplies.push(Supply {
+                        pool,
+                        is_ipv4,
+                        candidates: Box::new(released.last_in(pool.addresses(is_ipv4))),
+                        shares: self.count_shares(pool, is_ipv4),
+                    });
+                }
+            }
+        }
+        supplies
+    }
+
+    /// Counts the IPv4 or IPv6 addresses of a pool that each namespace holds. The addresses of nodes
+    /// and of other load balancers do not count as part of the pool.
+    fn count_shares(&self, pool: &Pool, is_ipv4: bool) -> SharedPool {
+        let mut namespaces = Vec::new();
+        let mut capacity = pool_size(pool, is_ipv4);
+
+        for (address, holder) in &self.holders {
+            if address.is_ipv4() == is_ipv4 && pool.contains(*address) {
+                match holder {
+                    Holder::Other(_) => capacity = capacity.saturating_sub(1),
+                    Holder::Client(client) => namespaces.push(&client.service.name.namespace),
+                }
+            }
+        }
+        SharedPool::new("load balancer addresses", capacity, namespaces)
+    }
+
+    /// Assigns an address that a service explicitly requests, or reports why that is impossible.
+    fn assign_requested(
+        &mut self,
+        client: Client<'a>,
+        address: IpAddr,
+        supplies: &mut [Supply<'_>],
+    ) {
+        let is_ipv4 = address.is_ipv4();
+        if self.has_address(client, is_ipv4) || !client.has_family(is_ipv4) {
+            return;
+        }
+
+        let supply = supplies
+            .iter_mut()
+            .find(|supply| supply.pool.contains(address) && supply.is_open_for(client, is_ipv4));
+        let outcome = match supply {
+            Some(supply) => self.take_requested(client, address, supply),
+            None => Err(self.why_no_pool_offers(client, address)),
         };
-        let owner = owner(name);
-        for address in addresses
-            .iter()
-            .filter(|address| pool.contains(**address) && may_keep(address))
-        {
-            if allocator.reserve(*address, &owner).is_ok() {
-                assigned
-                    .ips
-                    .entry(name.clone())
-                    .or_default()
-                    .insert(*address);
+
+        if let Err(reason) = outcome {
+            let name = &client.service.name;
+            let problem =
+                format!("service {name} requests the load balancer address {address}, {reason}");
+            self.report(client, problem);
+        }
+    }
+
+    fn take_requested(
+        &mut self,
+        client: Client<'a>,
+        address: IpAddr,
+        supply: &mut Supply<'_>,
+    ) -> Result<(), String> {
+        self.check_available(client, address)?;
+        supply
+            .check_reserve(client)
+            .map_err(|reserved| format!("but {reserved}"))?;
+
+        supply.shares.add(&client.service.name.namespace);
+        self.give(client, address);
+        Ok(())
+    }
+
+    fn why_no_pool_offers(&self, client: Client<'_>, address: IpAddr) -> String {
+        let pools = self.pools.pools();
+        if let Some(pool) = pools.iter().find(|pool| pool.contains(address)) {
+            let reason = if pool.selects(client.service) {
+                "assigns no further addresses"
+            } else {
+                "does not select the service"
+            };
+            return format!("but {pool} {reason}; use another address, or omit the request");
+        }
+
+        match pools {
+            [pool] => {
+                format!("which is not in {pool}; use one of its addresses, or omit the request")
+            }
+            _ => {
+                "which is not in any pool; use an address of a pool, or omit the request".to_owned()
             }
         }
     }
-}
 
-/// Reserves the addresses within the pool that other load balancers have assigned.
-fn reserve_foreign_ips(
-    objects: &Objects,
-    pool: &LoadBalancerPool,
-    allocator: &mut Allocator<IpAddr, String>,
-) {
-    for (name, service) in &objects.services {
-        for address in &service.external.addresses {
-            // A service's external addresses include the IPs that it got from this pool. Skip
-            // those, because only the IPs of other load balancers are reserved here.
-            let is_from_pool = service
-                .load_balancer
-                .as_ref()
-                .is_some_and(|load_balancer| load_balancer.assigned.contains(address));
-            if !is_from_pool && pool.contains(*address) && !service.external_ips.contains(address) {
-                allocator.reserve(*address, &owner(name)).ok();
+    /// Assigns a free address if a service neither has nor requests an address of this IP family.
+    fn assign_free(&mut self, client: Client<'a>, is_ipv4: bool, supplies: &mut [Supply<'_>]) {
+        let needs_address = client.has_family(is_ipv4)
+            && client.request(is_ipv4).is_none()
+            && !self.has_address(client, is_ipv4);
+        if !needs_address {
+            return;
+        }
+
+        let mut shortage = None;
+        for supply in supplies.iter_mut() {
+            if supply.is_open_for(client, is_ipv4) {
+                match self.take_free(client, supply) {
+                    Ok(()) => return,
+                    Err(reason) => shortage = Some(reason),
+                }
             }
         }
+
+        // A dual-stack service can do without an IP family for which there is no pool.
+        let has_other_family = client.has_family(!is_ipv4)
+            && (self.has_address(client, !is_ipv4)
+                || supplies
+                    .iter()
+                    .any(|supply| supply.is_open_for(client, !is_ipv4)));
+        if shortage.is_none() && has_other_family {
+            return;
+        }
+
+        let family = if is_ipv4 { "IPv4" } else { "IPv6" };
+        let reason = shortage.unwrap_or_else(|| {
+            format!(
+                "no enabled pool with {family} addresses selects it; add a range to --load-balancer-pool, or \
+                 check the serviceSelector of the CiliumLoadBalancerIPPools"
+            )
+        });
+        let name = &client.service.name;
+        let problem =
+            format!("service {name} has no {family} load balancer address, because {reason}");
+        self.report(client, problem);
     }
-}
 
-fn owner(service: &NamespacedName) -> String {
-    format!("service {service}")
-}
+    fn take_free(&mut self, client: Client<'a>, supply: &mut Supply<'_>) -> Result<(), String> {
+        supply.check_reserve(client)?;
 
-/// Counts the IPv4 or IPv6 addresses that each namespace holds. The addresses of nodes and of other
-/// load balancers do not count as part of the pool.
-fn count_shares(
-    pool: &LoadBalancerPool,
-    is_ipv4: bool,
-    allocator: &Allocator<IpAddr, String>,
-    ips: &LoadBalancerIps,
-) -> SharedPool {
-    let mut holders = Vec::new();
-    for (name, addresses) in ips {
-        let of_family = addresses
-            .iter()
-            .filter(|address| address.is_ipv4() == is_ipv4);
-        holders.extend(of_family.map(|_| &name.namespace));
+        let is_free = |address: &IpAddr| !self.holders.contains_key(address);
+        let Some(address) = supply.candidates.find(is_free) else {
+            let pool = supply.pool;
+            return Err(format!("{pool} is exhausted; {}", pool.advice_to_grow()));
+        };
+
+        supply.shares.add(&client.service.name.namespace);
+        self.give(client, address);
+        Ok(())
     }
 
-    let taken_count = allocator
-        .assignments()
-        .filter(|(address, _)| address.is_ipv4() == is_ipv4)
-        .count();
-    let foreign_count = taken_count.saturating_sub(holders.len());
-    let capacity = pool_size(pool, is_ipv4).saturating_sub(foreign_count as u128);
-    SharedPool::new("load balancer addresses", capacity, holders)
+    /// Checks that no other holder keeps `client` from having `address`.
+    fn check_available(&self, _client: Client<'_>, address: IpAddr) -> Result<(), String> {
+        let holder = match self.holders.get(&address) {
+            None => return Ok(()),
+            Some(Holder::Other(holder)) => holder.clone(),
+            Some(Holder::Client(other)) => format!("service {}", other.service.name),
+        };
+        Err(format!(
+            "which is assigned to {holder}; use another one, or omit the request"
+        ))
+    }
+
+    fn has_address(&self, client: Client<'_>, is_ipv4: bool) -> bool {
+        let addresses = self.result.ips.get(&client.service.name);
+        let mut addresses = addresses.into_iter().flatten();
+        addresses.any(|address| address.is_ipv4() == is_ipv4)
+    }
+
+    fn give(&mut self, client: Client<'a>, address: IpAddr) {
+        self.holders.insert(address, Holder::Client(client));
+
+        let addresses = self.result.ips.entry(client.service.name.clone());
+        addresses.or_default().insert(address);
+    }
+
+    /// Keeps an address of a pool from being assigned. Its first holder stays.
+    fn reserve(&mut self, address: IpAddr, holder: impl FnOnce() -> String) {
+        if self.pools.contains(address) {
+            let entry = self.holders.entry(address);
+            entry.or_insert_with(|| Holder::Other(holder()));
+        }
+    }
+
+    /// Reports the first problem of a service.
+    fn report(&mut self, client: Client<'_>, problem: String) {
+        let entry = self.result.problems.entry(client.service.name.clone());
+        entry.or_insert(problem);
+    }
 }
 
 /// Returns the number of distinct IPv4 or IPv6 addresses in the pool, whose ranges may overlap.
-fn pool_size(pool: &LoadBalancerPool, is_ipv4: bool) -> u128 {
+fn pool_size(pool: &Pool, is_ipv4: bool) -> u128 {
     let spans: BTreeSet<(u128, u128)> = pool
         .ranges
         .iter()
@@ -230,95 +426,4 @@ fn pool_size(pool: &LoadBalancerPool, is_ipv4: bool) -> u128 {
         counted_until = end.max(counted_until);
     }
     size
-}
-
-/// Assigns the load balancer IPs that services explicitly request. Reports a problem if an IP is
-/// outside the pool, already taken, or needed for other namespaces.
-fn assign_requested(
-    clients: &BTreeMap<&NamespacedName, Client<'_>>,
-    pool: &LoadBalancerPool,
-    allocator: &mut Allocator<IpAddr, String>,
-    assigned: &mut AssignedIps,
-) {
-    let mut ipv4_shares = count_shares(pool, true, allocator, &assigned.ips);
-    let mut ipv6_shares = count_shares(pool, false, allocator, &assigned.ips);
-
-    for (name, client) in clients {
-        for address in &client.load_balancer.requested {
-            let service_ips = assigned.ips.entry((*name).clone()).or_default();
-            if service_ips.contains(address) || !client.has_family(address.is_ipv4()) {
-                continue;
-            }
-
-            let shares = if address.is_ipv4() {
-                &mut ipv4_shares
-            } else {
-                &mut ipv6_shares
-            };
-            let problem = if !pool.contains(*address) {
-                format!(
-                    "which is not in the pool {pool}; use one of these addresses, or omit the request"
-                )
-            } else if let Err(reserved) = shares.check_reserve(&name.namespace) {
-                format!("but {reserved}; {SHORTAGE_ADVICE}")
-            } else if let Err((_, other)) = allocator.reserve(*address, &owner(name)) {
-                format!("which is assigned to {other}; use another one, or omit the request")
-            } else {
-                shares.add(&name.namespace);
-                service_ips.insert(*address);
-                continue;
-            };
-            let problem =
-                format!("service {name} requests the load balancer address {address}, {problem}");
-            assigned.problems.entry((*name).clone()).or_insert(problem);
-        }
-    }
-    assigned.ips.retain(|_, addresses| !addresses.is_empty());
-}
-
-/// Assigns a free address for each family in which a service neither has nor requests an address.
-fn assign_free(
-    clients: &BTreeMap<&NamespacedName, Client<'_>>,
-    pool: &LoadBalancerPool,
-    released: &Released<IpAddr>,
-    allocator: &mut Allocator<IpAddr, String>,
-    assigned: &mut AssignedIps,
-) {
-    for is_ipv4 in [true, false] {
-        let family = if is_ipv4 { "IPv4" } else { "IPv6" };
-        let mut free_ips = released.last_in(pool.addresses(is_ipv4)).peekable();
-        let pool_has_family = free_ips.peek().is_some();
-        let mut shares = count_shares(pool, is_ipv4, allocator, &assigned.ips);
-        for (name, client) in clients {
-            let has_address = assigned
-                .ips
-                .get(*name)
-                .is_some_and(|ips| ips.iter().any(|address| address.is_ipv4() == is_ipv4));
-            if has_address || !client.has_family(is_ipv4) || client.request(is_ipv4).is_some() {
-                continue;
-            }
-
-            // If the pool has no range of this IP family, a missing address is not reported as a
-            // problem for a dual-stack service, which can use the other family.
-            let needs_family = pool_has_family || !client.has_family(!is_ipv4);
-            if let Err(reserved) = shares.check_reserve(&name.namespace) {
-                let problem = format!(
-                    "service {name} has no {family} load balancer address, because {reserved}; {SHORTAGE_ADVICE}"
-                );
-                assigned.problems.entry((*name).clone()).or_insert(problem);
-            } else if let Some(address) = allocator.assign(&mut free_ips, &owner(name)) {
-                shares.add(&name.namespace);
-                assigned
-                    .ips
-                    .entry((*name).clone())
-                    .or_default()
-                    .insert(address);
-            } else if needs_family {
-                let problem = format!(
-                    "service {name} has no {family} load balancer address, because the pool {pool} is exhausted; add a range to --load-balancer-pool"
-                );
-                assigned.problems.entry((*name).clone()).or_insert(problem);
-            }
-        }
-    }
 }

@@ -22,6 +22,8 @@ pub struct LoadBalancer {
     pub assigned: BTreeSet<IpAddr>,
     /// Whether another load balancer implementation has assigned an address to the service.
     pub is_foreign: bool,
+    /// The addresses in the status, if that other implementation is Cilium.
+    pub assigned_by_cilium: BTreeSet<IpAddr>,
     /// The status condition in which Landbridge has reported whether the service got a load
     /// balancer IP.
     pub condition: Option<AddressCondition>,

@@ -9,6 +9,9 @@ use crate::model::service::external::ServiceType;
 use crate::model::service::types;
 use crate::model::{AddressCondition, LoadBalancer};
 
+/// The type of the condition that Cilium adds to each service whose addresses it manages.
+const CILIUM_CONDITION: &str = "cilium.io/IPAMRequestSatisfied";
+
 /// Reads which load balancer IPs a service requests, and which IPs its status shows as assigned.
 ///
 /// Returns `None` if the service is not of type `LoadBalancer`, unless its status still has the
@@ -21,16 +24,15 @@ pub(in crate::model::service) fn load_balancer(
 ) -> Option<Box<LoadBalancer>> {
     let is_needed = service_type == ServiceType::LoadBalancer;
     let status = object.status.as_ref();
-    let mut conditions = status
-        .and_then(|status| status.conditions.as_ref())
-        .into_iter()
-        .flatten();
-    let condition = conditions
-        .find(|condition| condition.condition_type.as_deref() == Some(AddressCondition::TYPE))
-        .map(|condition| AddressCondition {
-            is_assigned: condition.status.as_deref() == Some("True"),
-            message: condition.message.clone().unwrap_or_default(),
-        });
+    let condition_of_type = |name: &str| {
+        let mut conditions = status?.conditions.iter().flatten();
+        conditions.find(|condition| condition.condition_type.as_deref() == Some(name))
+    };
+    let own_condition = condition_of_type(AddressCondition::TYPE);
+    let condition = own_condition.map(|condition| AddressCondition {
+        is_assigned: condition.status.as_deref() == Some("True"),
+        message: condition.message.clone().unwrap_or_default(),
+    });
     if !is_needed && condition.is_none() {
         return None;
     }
@@ -46,6 +48,7 @@ pub(in crate::model::service) fn load_balancer(
     // `status.loadBalancer` shows different IPs, another load balancer implementation has written
     // them.
     let is_assigned_here = condition.as_ref() == Some(&AddressCondition::assigned(&addresses));
+    let is_assigned_by_cilium = !is_assigned_here && condition_of_type(CILIUM_CONDITION).is_some();
 
     Some(Box::new(LoadBalancer {
         is_needed,
@@ -59,6 +62,11 @@ pub(in crate::model::service) fn load_balancer(
             BTreeSet::new()
         },
         is_foreign: !ingress.is_empty() && !is_assigned_here,
+        assigned_by_cilium: if is_assigned_by_cilium {
+            addresses.clone()
+        } else {
+            BTreeSet::new()
+        },
         assigned: if is_assigned_here {
             addresses
         } else {
