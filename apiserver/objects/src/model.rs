@@ -113,6 +113,16 @@ impl Objects {
         }
     }
 
+    /// Whether an object of `kind` may exist that this snapshot lacks: a manifest cannot be read, or the
+    /// object is invalid and has no [earlier valid version](Kind::keeps_last_valid_version).
+    pub fn may_lack(&self, kind: Kind) -> bool {
+        let has_unreadable_manifest = !self.is_complete && !self.has_control_plane;
+
+        let mut invalid_ids = self.invalid_objects.keys();
+        has_unreadable_manifest
+            || invalid_ids.any(|id| id.kind() == kind.name() && !self.ids(kind).contains(id))
+    }
+
     /// Whether the objects in a namespace are visible to other clusters.
     pub fn is_global(&self, namespace: &ObjectName) -> bool {
         self.namespaces

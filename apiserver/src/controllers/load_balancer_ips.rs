@@ -128,8 +128,9 @@ impl LoadBalancerAssigner {
             self.save_released(&assignments.released).await;
         }
 
-        let problems = pools.problems().chain(assigned.problems.into_values());
-        self.problems.send_replace(problems.collect());
+        let mut problems = pools.problems(objects);
+        problems.extend(assigned.problems.into_values());
+        self.problems.send_replace(problems);
         assignments.ips = assigned.ips;
         is_written
     }
@@ -224,6 +225,7 @@ fn is_same(known: &Objects, latest: &Objects) -> bool {
     known.services.ptr_eq(&latest.services)
         && known.nodes.ptr_eq(&latest.nodes)
         && known.ip_pools.ptr_eq(&latest.ip_pools)
+        && known.l2_policies.ptr_eq(&latest.l2_policies)
         && known.service_cidrs.ptr_eq(&latest.service_cidrs)
         && known.invalid_objects == latest.invalid_objects
 }

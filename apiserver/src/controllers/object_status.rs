@@ -1,4 +1,4 @@
-//! Writes to the status of each BGP object and each pool whether it is used as it is written.
+//! Writes to the status of each BGP object, pool and L2 policy whether it is used as it is written.
 
 use std::convert::Infallible;
 use std::time::{Duration, SystemTime};
@@ -105,6 +105,10 @@ impl ObjectStatusReporter {
         let name = id.cluster_scoped_name()?;
         match Kind::named(id.kind())? {
             Kind::IpPool => pools.conflict_of(&name).map(str::to_owned),
+            Kind::L2Policy => {
+                let policy = objects.l2_policies.get(&name)?;
+                policy.problem(objects).map(str::to_owned)
+            }
             _ => bgp::problem_of(id, objects, &self.bgp),
         }
     }

@@ -11,6 +11,7 @@
 
 mod address_owners;
 mod affected;
+mod announcements;
 mod authentication;
 mod bgp;
 mod borders;
@@ -300,7 +301,8 @@ impl Publication {
             protected != self.protected || service_cidrs(&objects) != service_cidrs(&self.objects);
 
         let address_pools = AddressPools::new(&self.facts.cidrs, &objects);
-        self.pending.compares_all |= address_pools != self.address_pools;
+        self.pending.compares_all |=
+            address_pools != self.address_pools || !announcements::is_same(&objects, &self.objects);
 
         self.address_pools = address_pools;
         self.protected = protected;

@@ -227,21 +227,6 @@ impl<'a> ServiceBackends<'a> {
             external.addresses.remove(&address);
         }
 
-        // Nodes only announce the load balancer IPs that come from this cluster's own pools.
-        let load_balancer = self
-            .service
-            .load_balancer
-            .iter()
-            .filter(|balancer| pools.serves(balancer) && balancer.allows_l2());
-        let assigned_ips = load_balancer
-            .flat_map(|balancer| &balancer.assigned)
-            .copied();
-        external.announced = assigned_ips
-            .filter(|address| {
-                external.addresses.contains(address) && pools.may_keep(self.service, *address)
-            })
-            .collect();
-
         LocalService {
             addresses: self.service.cluster_ips.given().collect(),
             ports: ports.iter().map(to_local_port).collect(),

@@ -1,5 +1,6 @@
 //! From objects to records, and publishers that share one etcd.
 
+mod address_pools;
 mod bgp;
 mod budgets;
 mod control_plane;

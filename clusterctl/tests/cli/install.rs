@@ -170,7 +170,7 @@ mod full {
                     |(_, crd)| crd["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
                 )
                 .count(),
-                9
+                11
             );
             printed.retain(|name, _| !is_own(name));
             assert_eq!(by_helm, printed);

@@ -73,8 +73,8 @@ rules:
   # To update the NetworkUnavailable condition of nodes
   - {apiGroups: [""], resources: [nodes/status], verbs: [patch]}
   # To assign load balancer IPs
-  - {apiGroups: [cilium.io], resources: [ciliumloadbalancerippools], verbs: [list, watch]}
-  - {apiGroups: [cilium.io], resources: [ciliumloadbalancerippools/status], verbs: [patch]}
+  - {apiGroups: [cilium.io], resources: [ciliumloadbalancerippools, ciliuml2announcementpolicies], verbs: [list, watch]}
+  - {apiGroups: [cilium.io], resources: [ciliumloadbalancerippools/status, ciliuml2announcementpolicies/status], verbs: [patch]}
   - {apiGroups: [""], resources: [services/status], verbs: [patch]}
   # To authenticate certificate requests from agents and logins from clusterctl
   - {apiGroups: [authentication.k8s.io], resources: [tokenreviews], verbs: [create]}

@@ -3,7 +3,7 @@
 //! All agents have the same records, so they choose the same node. Only their views of which nodes are reachable may
 //! differ: [`AddressClaims`](crate::AddressClaims) keeps two nodes from answering at the same time.
 //!
-//! Nodes are ranked by these criteria, from the most to the least important:
+//! A service's record may limit the choice to nodes with certain labels. Nodes are ranked by these criteria, from the most to the least important:
 //!
 //! 1. reachable nodes
 //! 2. with `externalTrafficPolicy: Local`, nodes with a ready backend, then nodes with a draining
@@ -138,7 +138,8 @@ impl Services<'_> {
         let nodes = self
             .topology
             .local_nodes()
-            .map(|MeshNode { name, .. }| name);
+            .map(|MeshNode { name, .. }| name)
+            .filter(|node| self.may_announce(service, node));
 
         let rank = |node: &NodeRef| {
             let has_no_ready_backend = match &backends {
@@ -155,6 +156,19 @@ impl Services<'_> {
             })
         };
         nodes.filter_map(|node| Some((node, rank(node)?))).collect()
+    }
+
+    fn may_announce(&self, service: &LocalService, node: &NodeRef) -> bool {
+        let selectors = &service.external.announcing_nodes;
+        if selectors.is_empty() {
+            return true;
+        }
+
+        let record = self.own.original_node(&node.node);
+        record.is_some_and(|record| {
+            let mut selectors = selectors.iter();
+            selectors.any(|selector| selector.selects_object(&record.labels))
+        })
     }
 
     /// Whether an operator has drained a node of this cluster, or the service or the whole cluster.

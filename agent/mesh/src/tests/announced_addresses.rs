@@ -11,6 +11,7 @@ use landbridge_kvstore_schema::{
 use proptest::prelude::*;
 
 use super::fixture::*;
+use super::interest::selector;
 use crate::{
     AddressClaims, ClaimAction, ClaimKind, LocalEndpoint, LocalNode, MacAddress, MapContents, Mesh,
     MeshSettings, PassScope, Problem, Reachability,
@@ -99,6 +100,44 @@ fn announcers(records: &[Record], lost: &[(&str, &str)]) -> Vec<&'static str> {
         .filter(|(_, addresses)| addresses.contains(&ip("192.0.2.7")))
         .map(|(name, _)| name)
         .collect()
+}
+
+/// Returns a service with the announced address `192.0.2.7`, which `change` adapts.
+fn announced_service(name: &str, change: impl FnOnce(&mut LocalService)) -> Record {
+    let mut service = LocalService::default();
+    service.external.addresses.insert(ip("192.0.2.7"));
+    service.external.announced.insert(ip("192.0.2.7"));
+
+    change(&mut service);
+    local_service(name, &service)
+}
+
+/// Returns a service that only the nodes with one of these `roles` may announce.
+fn service_for_roles(name: &str, roles: &[&str]) -> Record {
+    announced_service(name, |service| {
+        let selectors = roles.iter().map(|role| selector(&[("role", role)]));
+        service.external.announcing_nodes = selectors.collect();
+    })
+}
+
+/// Returns the nodes a1 to a3, whose label `role` has their name.
+fn nodes_with_roles() -> Vec<Record> {
+    NODES
+        .map(|name| labelled_node(name, &[("role", name)]))
+        .into()
+}
+
+#[test]
+fn only_a_selected_node_announces_an_address() {
+    for node in NODES {
+        let mut records = nodes_with_roles();
+        records.push(service_for_roles("shop/web", &[node, "unused"]));
+        assert_eq!(announcers(&records, &[]), [node]);
+    }
+
+    let mut records = nodes_with_roles();
+    records.push(service_for_roles("shop/web", &["unused"]));
+    assert_eq!(announcers(&records, &[]), [""; 0]);
 }
 
 #[test]

@@ -184,7 +184,7 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
             service.set_load_balancer_ips(ips);
         }
     });
-    problems.extend(pools.problems());
+    problems.extend(pools.problems(&objects));
     problems.extend(assignment.problems.into_values());
     let load_balancer_ips = assignment.ips;
 

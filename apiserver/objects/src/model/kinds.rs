@@ -17,7 +17,7 @@ use self::Origin::{Always, ForAddresses, ForBgp, ForGateways, InManifests, InNew
 use self::Scope::{Cluster, Namespaced};
 use super::bgp;
 use super::gateway::{CertificateSource, types};
-use super::load_balancer_pool::IpPool;
+use super::load_balancer_pool::{IpPool, L2Policy};
 use super::{
     CidrGroup, EndpointSlice, Endpoints, FieldError, NamedPolicy, Namespace, Node, ObjectId,
     ObjectMap, Pod, PolicyName, Prefilter, Service, ServiceCidr, ServiceExport, ServicePolicy,
@@ -203,6 +203,10 @@ kinds! {
     ip_pools: ObjectName => IpPool(IpPool) {
         IpPool: "cilium.io/v2", "CiliumLoadBalancerIPPool", "ciliumloadbalancerippools", Cluster, ForAddresses,
             untyped IpPool::from_kubernetes;
+    }
+    l2_policies: ObjectName => L2Policy(L2Policy) {
+        L2Policy: "cilium.io/v2alpha1", "CiliumL2AnnouncementPolicy", "ciliuml2announcementpolicies", Cluster, ForAddresses,
+            untyped L2Policy::from_kubernetes;
     }
     bgp_cluster_configs: ObjectName => BgpClusterConfig(bgp::ClusterConfig) {
         BgpClusterConfig: "cilium.io/v2", "CiliumBGPClusterConfig", "ciliumbgpclusterconfigs", Cluster, ForBgp,

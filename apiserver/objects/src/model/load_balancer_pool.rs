@@ -6,11 +6,15 @@
 //! ```
 
 mod ip_pool;
+mod l2_policy;
 mod pools;
+
+use std::net::IpAddr;
 
 use landbridge_kvstore_schema::AddressRange;
 
 pub use self::ip_pool::IpPool;
+pub use self::l2_policy::{Announcers, L2Policy};
 pub use self::pools::AddressPools;
 pub(crate) use self::pools::Pool;
 
@@ -28,4 +32,10 @@ pub struct LoadBalancerPool {
     pub ranges: Vec<AddressRange>,
     /// Whether services that set no `loadBalancerClass` get addresses too, from any pool.
     pub is_default: bool,
+}
+
+impl LoadBalancerPool {
+    fn contains(&self, address: IpAddr) -> bool {
+        self.ranges.iter().any(|range| range.contains(address))
+    }
 }

@@ -219,6 +219,7 @@ impl Publication {
         records
             .problems
             .extend(backends.problems(&self.facts, &self.address_pools));
+        records.problems.extend(self.announcement_problem(service));
 
         if let Some((applied_policy, Some(ignored_policy))) = policy {
             let used = &applied_policy.name.name;
@@ -239,6 +240,7 @@ impl Publication {
     ) -> Records {
         let mut records = Records::default();
         let mut local_service = backends.local(&self.facts, &self.address_pools);
+        self.add_announcements(service, &mut local_service.external);
         local_service.external.routable = self.routable(service, &local_service);
         records.landbridge(&LocalService::key(&service.name), &local_service);
 

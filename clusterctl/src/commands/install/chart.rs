@@ -49,11 +49,12 @@ pub(super) const MCS_CRDS: [&str; 2] = [
 ];
 /// The CRDs of Cilium's objects for load balancers and BGP. A cluster may already have Cilium's own
 /// CRDs instead.
-pub(super) const LOAD_BALANCER_CRDS: [&str; 5] = [
+pub(super) const LOAD_BALANCER_CRDS: [&str; 6] = [
     include_str!("../../../../deploy/crds/cilium.io_ciliumbgpadvertisements.yaml"),
     include_str!("../../../../deploy/crds/cilium.io_ciliumbgpclusterconfigs.yaml"),
     include_str!("../../../../deploy/crds/cilium.io_ciliumbgpnodeconfigoverrides.yaml"),
     include_str!("../../../../deploy/crds/cilium.io_ciliumbgppeerconfigs.yaml"),
+    include_str!("../../../../deploy/crds/cilium.io_ciliuml2announcementpolicies.yaml"),
     include_str!("../../../../deploy/crds/cilium.io_ciliumloadbalancerippools.yaml"),
 ];
 const CRDS: [&str; 3] = [

@@ -41,7 +41,7 @@ impl AddressPools {
         let settings = &cidrs.load_balancers;
         let mut result = Self {
             is_default: settings.is_default,
-            is_incomplete: may_lack_pools(objects),
+            is_incomplete: objects.may_lack(Kind::IpPool),
             ..Self::default()
         };
         if !settings.ranges.is_empty() {
@@ -104,10 +104,19 @@ impl AddressPools {
         self.conflicts.get(name).map(String::as_str)
     }
 
-    /// Returns a sentence for each pool object that is not used as it is written.
-    pub fn problems(&self) -> impl Iterator<Item = String> {
-        let conflicts = self.conflicts.iter();
-        conflicts.map(|(name, conflict)| format!("{} {name}: {conflict}", Kind::IpPool.name()))
+    /// Returns a sentence for each pool object and each announcement policy that is not used as it is
+    /// written.
+    pub fn problems(&self, objects: &Objects) -> Vec<String> {
+        let mut problems = Vec::new();
+        for (name, conflict) in &self.conflicts {
+            problems.push(format!("{} {name}: {conflict}", Kind::IpPool.name()));
+        }
+        for (name, policy) in &objects.l2_policies {
+            if let Some(problem) = policy.problem(objects) {
+                problems.push(format!("{} {name}: {problem}", Kind::L2Policy.name()));
+            }
+        }
+        problems
     }
 
     pub(crate) fn pools(&self) -> &[Pool] {
@@ -186,15 +195,4 @@ impl fmt::Display for Pool {
             None => write!(f, "the pool {}", comma_separated(&self.ranges)),
         }
     }
-}
-
-/// Whether a manifest cannot be read, or a pool object is invalid and has no earlier valid version.
-fn may_lack_pools(objects: &Objects) -> bool {
-    let has_unreadable_manifest = !objects.is_complete && !objects.has_control_plane;
-    let has_unknown_pool = objects.invalid_objects.keys().any(|id| {
-        let name = id.cluster_scoped_name();
-        id.kind() == Kind::IpPool.name()
-            && name.is_none_or(|name| !objects.ip_pools.contains_key(&name))
-    });
-    has_unreadable_manifest || has_unknown_pool
 }

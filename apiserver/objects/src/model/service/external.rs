@@ -112,6 +112,7 @@ pub(super) fn external(
         addresses: BTreeSet::new(),
         assigned: BTreeSet::new(),
         announced: BTreeSet::new(),
+        announcing_nodes: BTreeSet::new(),
         routable: None,
         traffic,
         source_ranges: source_ranges(object, spec, service_type)?,

@@ -10,7 +10,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::landbridge::is_default;
-use crate::{IpPrefix, RoutableService};
+use crate::{IpPrefix, RoutableService, Selector};
 
 /// The non-empty range of valid node ports in a cluster. It has the same meaning and default as
 /// `--service-node-port-range` in Kubernetes.
@@ -83,6 +83,10 @@ pub struct ExternalAccess {
     /// them with ARP and NDP.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub announced: BTreeSet<IpAddr>,
+    /// Only a node whose labels match one of these selectors announces the addresses in `announced`.
+    /// An empty set allows all nodes.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub announcing_nodes: BTreeSet<Selector>,
     /// The service's addresses that nodes may announce with BGP. It is `None` in a cluster without
     /// BGP, and for a service without such addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]

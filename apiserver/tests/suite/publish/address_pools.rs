@@ -1,0 +1,267 @@
+//! Cilium's objects for load balancer addresses: which service gets an address, and who announces it.
+
+use std::collections::BTreeMap;
+
+use landbridge_apiserver::publish::ClusterFacts;
+use landbridge_kvstore_schema::{LandbridgeRecord as _, LocalService};
+use landbridge_objects::control_plane::{Allocations, complete};
+use landbridge_objects::{ObjectId, Objects};
+use serde_json::{Value, json};
+
+use super::support::{facts, objects, publish};
+
+/// A cluster with the pool `192.0.2.1-192.0.2.9` in its settings, which remembers its allocations.
+struct Cluster {
+    facts: ClusterFacts,
+    allocations: Allocations,
+    problems: Vec<String>,
+}
+
+impl Cluster {
+    fn new() -> Self {
+        let mut facts = facts("a", 1);
+        facts.cidrs.load_balancers.ranges = vec!["192.0.2.1-192.0.2.9".parse().unwrap()];
+        facts.cidrs.load_balancers.is_default = true;
+
+        Self {
+            facts,
+            allocations: Allocations::default(),
+            problems: Vec::new(),
+        }
+    }
+
+    /// Replaces all objects. Returns the address of each service that has one, by the service's name.
+    fn apply(&mut self, manifests: &[Value]) -> BTreeMap<String, String> {
+        self.assign(&declare(manifests))
+    }
+
+    fn assign(&mut self, declared: &Objects) -> BTreeMap<String, String> {
+        let completed = complete(declared, &self.allocations, &self.facts.cidrs);
+        self.allocations = completed.allocations;
+        self.problems = completed.problems;
+
+        let ips = self.allocations.load_balancer_ips.iter();
+        ips.map(|(name, ips)| (name.name.to_string(), ips.first().unwrap().to_string()))
+            .collect()
+    }
+
+    #[track_caller]
+    fn assert_problem(&self, text: &str) {
+        let mut problems = self.problems.iter();
+        let is_reported = problems.any(|problem| problem.contains(text));
+        assert!(is_reported, "{text:?} is not in {:?}", self.problems);
+    }
+
+    /// Returns the record of the service `shop/web`, and the problems of the cluster.
+    fn publish(&self, declared: &Objects) -> (LocalService, Vec<String>) {
+        let key = "landbridge/local/services/shop/web";
+        let (records, problems) = publish(declared, &self.facts);
+        let record = LocalService::decode(key, records[key].as_bytes()).unwrap();
+        (record, problems)
+    }
+}
+
+fn declare(manifests: &[Value]) -> Objects {
+    let documents: Vec<_> = manifests.iter().map(Value::to_string).collect();
+    objects(&documents.join("\n---\n"))
+}
+
+fn pool(name: &str, cidr: &str) -> Value {
+    json!({
+        "apiVersion": "cilium.io/v2",
+        "kind": "CiliumLoadBalancerIPPool",
+        "metadata": {"name": name},
+        "spec": {"blocks": [{"cidr": cidr}]},
+    })
+}
+
+/// Returns a pool for the services of the namespace `shop`.
+fn shop_pool(cidr: &str) -> Value {
+    let selector = json!({"matchLabels": {"io.kubernetes.service.namespace": "shop"}});
+    with(pool("shop", cidr), "serviceSelector", selector)
+}
+
+fn service(namespace: &str, name: &str) -> Value {
+    json!({
+        "apiVersion": "v1",
+        "kind": "Service",
+        "metadata": {"namespace": namespace, "name": name},
+        "spec": {"type": "LoadBalancer", "selector": {"app": "web"}, "ports": [{"port": 80}]},
+    })
+}
+
+/// Sets a field in the `spec` of an object.
+fn with(mut object: Value, field: &str, value: impl Into<Value>) -> Value {
+    object["spec"][field] = value.into();
+    object
+}
+
+#[test]
+fn a_service_gets_an_address_from_the_first_pool_that_selects_it_and_has_one() {
+    let mut cluster = Cluster::new();
+    let addresses = cluster.apply(&[
+        shop_pool("198.51.100.7/32"),
+        service("bank", "vault"),
+        service("shop", "cart"),
+        service("shop", "web"),
+    ]);
+
+    assert_eq!(addresses["cart"], "198.51.100.7");
+    assert_eq!(addresses["vault"], "192.0.2.1");
+    assert_eq!(addresses["web"], "192.0.2.2");
+    assert_eq!(cluster.problems, [""; 0]);
+}
+
+#[test]
+fn a_tenant_gets_no_address_from_the_pool_of_another_namespace() {
+    let mut forged = service("bank", "forged");
+    forged["metadata"]["labels"] = json!({"io.kubernetes.service.namespace": "shop"});
+    let requesting = with(service("bank", "asking"), "loadBalancerIP", "198.51.100.1");
+
+    let mut cluster = Cluster::new();
+    cluster.facts.cidrs.load_balancers.ranges.clear();
+    let addresses = cluster.apply(&[shop_pool("198.51.100.0/24"), forged, requesting]);
+
+    assert_eq!(addresses, BTreeMap::new());
+    cluster.assert_problem("CiliumLoadBalancerIPPool shop does not select the service");
+    cluster.assert_problem("no enabled pool with IPv4 addresses selects it");
+
+    let external = with(
+        service("shop", "web"),
+        "externalIPs",
+        json!(["198.51.100.9"]),
+    );
+    let (record, _) = cluster.publish(&declare(&[shop_pool("198.51.100.0/24"), external]));
+    assert_eq!(record.external.addresses, record.external.assigned);
+}
+
+#[test]
+fn a_pool_for_one_namespace_has_no_reserve() {
+    let mut manifests = vec![shop_pool("198.51.100.0/28")];
+    manifests.extend((0..16).map(|number| service("shop", &format!("web-{number}"))));
+
+    let addresses = Cluster::new().apply(&manifests);
+    assert!(addresses.values().all(|ip| ip.starts_with("198.51.100.")));
+}
+
+#[test]
+fn a_changed_pool_takes_an_address_away_only_if_it_no_longer_offers_it() {
+    let original = shop_pool("198.51.100.0/24");
+    let for_others = json!({"matchLabels": {"app": "other"}});
+    let mut overlapping = original.clone();
+    overlapping["spec"]["blocks"] = json!([{"cidr": "198.51.100.0/24"}, {"start": "192.0.2.9"}]);
+
+    // Each row has the changed pool, and the addresses of the old and of a new service.
+    let rows = [
+        (
+            with(original.clone(), "disabled", true),
+            "198.51.100.0",
+            "192.0.2.1",
+        ),
+        (overlapping, "198.51.100.0", "192.0.2.1"),
+        (
+            with(original.clone(), "serviceSelector", for_others),
+            "192.0.2.1",
+            "192.0.2.2",
+        ),
+        (shop_pool("203.0.113.0/24"), "203.0.113.0", "203.0.113.1"),
+    ];
+    for (changed, old_address, new_address) in rows {
+        let mut cluster = Cluster::new();
+        cluster.apply(&[original.clone(), service("shop", "cart")]);
+
+        let services = [service("shop", "cart"), service("shop", "web")];
+        let addresses = cluster.apply(&[&services[..], std::slice::from_ref(&changed)].concat());
+        assert_eq!(addresses["cart"], old_address, "{changed}");
+        assert_eq!(addresses["web"], new_address, "{changed}");
+    }
+}
+
+#[test]
+fn services_keep_their_addresses_while_a_pool_cannot_be_read() {
+    let web = service("shop", "web");
+    let mut with_invalid_pool = declare(std::slice::from_ref(&web));
+    let mut with_unreadable_file = with_invalid_pool.clone();
+    let id = ObjectId::new("CiliumLoadBalancerIPPool", None, "shop");
+    with_invalid_pool.invalid_objects.insert(id, String::new());
+    with_unreadable_file.is_complete = false;
+
+    for damaged in [with_invalid_pool, with_unreadable_file] {
+        let mut cluster = Cluster::new();
+        let addresses = cluster.apply(&[shop_pool("198.51.100.0/24"), web.clone()]);
+        assert_eq!(cluster.assign(&damaged), addresses);
+    }
+}
+
+#[test]
+fn a_pool_in_conflict_says_with_what() {
+    let mut younger = pool("first-by-name", "198.51.100.128/25");
+    younger["metadata"]["creationTimestamp"] = json!("2027-01-02T00:00:00Z");
+    let mut older = pool("older", "198.51.100.0/24");
+    older["metadata"]["creationTimestamp"] = json!("2027-01-01T00:00:00Z");
+
+    let mut cluster = Cluster::new();
+    cluster.apply(&[
+        younger,
+        older,
+        pool("pods", "10.1.7.0/24"),
+        pool("services", "10.96.0.0/24"),
+    ]);
+
+    cluster.assert_problem("first-by-name: it overlaps CiliumLoadBalancerIPPool older");
+    cluster.assert_problem("pods: 10.1.7.0/24 overlaps 10.1.0.0/16");
+    cluster.assert_problem("services: 10.96.0.0/24 overlaps 10.96.0.0/16");
+    assert_eq!(cluster.problems.len(), 3);
+}
+
+fn l2_policy(spec: &Value) -> Value {
+    let policy = json!({
+        "apiVersion": "cilium.io/v2alpha1",
+        "kind": "CiliumL2AnnouncementPolicy",
+        "metadata": {"name": "lan"},
+        "spec": spec,
+    });
+    with(policy, "loadBalancerIPs", true)
+}
+
+#[test]
+fn policies_decide_which_nodes_announce_an_address() {
+    let of_object = shop_pool("198.51.100.0/24");
+    let for_all = l2_policy(&json!({"interfaces": ["^eth[0-9]+"]}));
+    let for_others = l2_policy(&json!({"serviceSelector": {"matchLabels": {"app": "other"}}}));
+    let for_edge = l2_policy(&json!({"nodeSelector": {"matchLabels": {"role": "edge"}}}));
+
+    // Each row has the pools and policies, whether the address is announced, and whether only some
+    // nodes may announce it.
+    let rows = [
+        (vec![], true, false),
+        (vec![for_others.clone()], true, false),
+        (vec![for_edge.clone()], true, true),
+        (vec![of_object.clone()], false, false),
+        (vec![of_object.clone(), for_others], false, false),
+        (vec![of_object.clone(), for_all], true, false),
+        (vec![of_object, for_edge], true, true),
+    ];
+    for (mut manifests, is_announced, has_selector) in rows {
+        let address = json!({"type": "InternalIP", "address": "172.30.1.1"});
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "a1"}, "status": {"addresses": [address]}});
+        manifests.extend([node, service("shop", "web")]);
+        let (record, problems) = Cluster::new().publish(&declare(&manifests));
+
+        let external = record.external;
+        assert_eq!(external.assigned.len(), 1);
+        assert_eq!(
+            !external.announced.is_empty(),
+            is_announced,
+            "{manifests:?}"
+        );
+        assert_eq!(
+            !external.announcing_nodes.is_empty(),
+            has_selector,
+            "{manifests:?}"
+        );
+
+        let lacks_nodes = problems.iter().any(|text| text.contains("matches no node"));
+        assert_eq!(lacks_nodes, has_selector, "{problems:?}");
+    }
+}

@@ -1,0 +1,1 @@
+../../crds/cilium.io_ciliuml2announcementpolicies.yaml
