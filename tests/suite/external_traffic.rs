@@ -22,6 +22,27 @@ const HEALTH_CHECK_PORT: u16 = 30_999;
 /// The only node with a backend of that service.
 const NODE_OF_VAULT: &str = "b2";
 
+/// The only address of the pool in [`CILIUM_OBJECTS`].
+const SHARED_IP: &str = "172.30.2.190";
+
+/// A pool for two services, and a policy that lets only the nodes in the zone `ZONE` announce addresses.
+const CILIUM_OBJECTS: &str = "
+apiVersion: cilium.io/v2
+kind: CiliumLoadBalancerIPPool
+metadata: {name: shared}
+spec:
+  blocks: [{start: 172.30.2.190}]
+  serviceSelector:
+    matchExpressions: [{key: io.kubernetes.service.name, operator: In, values: [first, second]}]
+---
+apiVersion: cilium.io/v2alpha1
+kind: CiliumL2AnnouncementPolicy
+metadata: {name: edge}
+spec:
+  loadBalancerIPs: true
+  nodeSelector: {matchLabels: {topology.kubernetes.io/zone: ZONE}}
+";
+
 /// Address of the service `public`, in the pool of cluster b.
 const LOAD_BALANCER_IP: &str = "172.30.2.205";
 
@@ -73,6 +94,7 @@ fn external_clients_reach_services() {
     health_check_ports_report_local_backends(&mesh);
     source_ranges_restrict_pods_and_external_clients(&mesh);
     load_balancers_have_an_address_in_the_network_of_the_nodes(&mesh);
+    services_share_an_address_from_a_pool_that_a_policy_announces(&mesh);
 }
 
 /// The router between the clusters. It has routes to nodes, but not to pods.
@@ -284,4 +306,40 @@ fn load_balancers_have_an_address_in_the_network_of_the_nodes(mesh: &Mesh) {
     });
     assert_eq!(send(mesh, &external, target, 10).failed(), 0);
     assert_is_listed(mesh, "b", "shop/public", &[LOAD_BALANCER_IP]);
+}
+
+fn services_share_an_address_from_a_pool_that_a_policy_announces(mesh: &Mesh) {
+    let sharing = |name, node_port| {
+        let key = "lbipam.cilium.io/sharing-key: web";
+        service(name, node_port, key, "type: LoadBalancer")
+    };
+    let services = [
+        sharing("first", 30_085),
+        sharing("second", 30_086).replace("port: 80", "port: 81"),
+    ];
+    let external = external_client(mesh);
+    let announcer_count = || {
+        let nodes = mesh.b.nodes();
+        let entries = nodes.map(|node| node.shell("ip neighbour show proxy").unwrap());
+        entries.filter(|text| text.contains(SHARED_IP)).count()
+    };
+    let select_zone = |zone| {
+        let objects = CILIUM_OBJECTS.replace("ZONE", zone);
+        mesh.b.apply("cilium-objects.yaml", &objects).unwrap();
+    };
+
+    select_zone("zone-b");
+    mesh.b
+        .apply("shared.yaml", &services.join("---\n"))
+        .unwrap();
+    for port in [80, 81] {
+        let target = SocketAddr::new(SHARED_IP.parse().unwrap(), port);
+        wait_until("an answer at the shared address", || {
+            send(mesh, &external, target, 5).failed() == 0
+        });
+    }
+    assert_eq!(announcer_count(), 1);
+
+    select_zone("elsewhere");
+    wait_until("the announcement to end", || announcer_count() == 0);
 }

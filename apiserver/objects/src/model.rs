@@ -57,7 +57,7 @@ pub use policy::{Effect, NamedPolicy, PolicyKind, PolicyName};
 pub use prefilter::Prefilter;
 pub use service::{
     AddressCondition, ClusterIps, LoadBalancer, RequestedAddress, RequestedNodePort, Service,
-    ServicePort, TargetPort, TrafficDistribution,
+    ServicePort, Sharing, TargetPort, TrafficDistribution,
 };
 pub use service_cidr::ServiceCidr;
 pub use service_export::{InvalidExport, ServiceExport};

@@ -5,7 +5,7 @@
 //!
 //! A service's record may limit the choice to nodes with certain labels. Nodes are ranked by these criteria, from the most to the least important:
 //!
-//! 1. reachable nodes
+//! 1. reachable nodes. If services share the address, then those that are eligible for most of the services
 //! 2. with `externalTrafficPolicy: Local`, nodes with a ready backend, then nodes with a draining
 //!    backend. Nodes without a backend are not eligible
 //! 3. nodes that no operator has drained
@@ -71,6 +71,8 @@ pub struct Announcements {
 )]
 struct Rank {
     is_unreachable: bool,
+    /// For how many of the services that share the address the node is not eligible.
+    unserved_count: usize,
     has_no_ready_backend: bool,
     is_drained: bool,
     is_excluded: bool,
@@ -87,42 +89,78 @@ impl Services<'_> {
         let has_agent =
             |node: &NodeRef| is_this_node(node) || gateways.nodes_with_agent.contains(&node.node);
 
-        let mut announcements = Announcements::default();
+        let mut services_by_address: BTreeMap<IpAddr, Vec<_>> = BTreeMap::new();
         for (name, service) in services {
-            if service.external.announced.is_empty() || gateways.lacks_own_backend(name, service) {
+            for address in &service.external.announced {
+                let sharing_services = services_by_address.entry(*address).or_default();
+                sharing_services.push((name, service));
+            }
+        }
+
+        let mut announcements = Announcements::default();
+        for (address, services) in services_by_address {
+            if services
+                .iter()
+                .any(|(name, service)| gateways.lacks_own_backend(name, service))
+            {
                 continue;
             }
 
-            let is_gateway = gateways.services.contains(name);
-            let candidates = self.candidates_for_addresses(name, service);
-            for &address in &service.external.announced {
-                let owner = best_node(&candidates, address, |_| true);
-                let standby = if is_gateway {
-                    best_node(&candidates, address, has_agent)
-                } else {
-                    None
-                };
-                announcements
-                    .nodes
-                    .extend(owner.into_iter().chain(standby).cloned());
+            let is_gateway = services
+                .iter()
+                .any(|(name, _)| gateways.services.contains(name));
+            let candidates = self.common_candidates(&services);
+            let owner = best_node(&candidates, address, |_| true);
+            let standby = if is_gateway {
+                best_node(&candidates, address, has_agent)
+            } else {
+                None
+            };
+            announcements
+                .nodes
+                .extend(owner.into_iter().chain(standby).cloned());
 
-                let is_owner = owner.is_some_and(is_this_node);
-                let kind = if is_owner && is_gateway {
-                    ClaimKind::Gateway
-                } else if is_owner {
-                    ClaimKind::Service
-                } else if standby.is_some_and(is_this_node) {
-                    // All nodes that are preferred for announcing the Gateway's address lack a
-                    // running agent. This node therefore stands by to take over if the announcing
-                    // node stops answering ARP or NDP.
-                    ClaimKind::GatewayStandby
-                } else {
-                    continue;
-                };
-                announcements.claims.insert(address, kind);
-            }
+            let is_owner = owner.is_some_and(is_this_node);
+            let kind = if is_owner && is_gateway {
+                ClaimKind::Gateway
+            } else if is_owner {
+                ClaimKind::Service
+            } else if standby.is_some_and(is_this_node) {
+                // All nodes that are preferred for announcing the Gateway's address lack a
+                // running agent. This node therefore stands by to take over if the announcing
+                // node stops answering ARP or NDP.
+                ClaimKind::GatewayStandby
+            } else {
+                continue;
+            };
+            announcements.claims.insert(address, kind);
         }
         announcements
+    }
+
+    /// Returns the nodes that may announce an address that `services` share. A node has its worst rank
+    /// for any of them, and comes later for each service for which it is not eligible.
+    fn common_candidates(
+        &self,
+        services: &[(&NamespacedName, &LocalService)],
+    ) -> Vec<(&NodeRef, Rank)> {
+        if let [(name, service)] = services {
+            return self.candidates_for_addresses(name, service);
+        }
+
+        let mut ranks: BTreeMap<&NodeRef, Rank> = BTreeMap::new();
+        for (name, service) in services {
+            for (node, rank) in self.candidates_for_addresses(name, service) {
+                let common_rank = ranks.entry(node).or_insert(Rank {
+                    unserved_count: services.len(),
+                    ..rank
+                });
+                common_rank.unserved_count -= 1;
+                common_rank.has_no_ready_backend |= rank.has_no_ready_backend;
+                common_rank.is_drained |= rank.is_drained;
+            }
+        }
+        ranks.into_iter().collect()
     }
 
     /// Returns the nodes that may announce the load balancer addresses of a service, and how well
@@ -150,6 +188,7 @@ impl Services<'_> {
                 !self.local.is_this_node(node) && !self.reachability.is_reachable(node);
             Some(Rank {
                 is_unreachable,
+                unserved_count: 0,
                 has_no_ready_backend,
                 is_drained: self.is_drained_for(name, node),
                 is_excluded: self.is_excluded_from_load_balancers(node),

@@ -262,8 +262,7 @@ pub(crate) fn holders<'a>(
 /// |---|---|
 /// | a cluster IP | its service |
 /// | [reserved](ReservedPorts) | none |
-/// | announced by this cluster | the service that has got the address |
-/// | assigned by another load balancer, which may share it | the first service by name that uses the port |
+/// | assigned by this cluster or another load balancer, which may share it | the first service by name that uses the port |
 /// | another port of such an address | its [holder](holders), which does not use it |
 /// | a backend | its service, which does not use it as a frontend |
 /// | in `externalIPs` | the first service by name |
@@ -298,9 +297,7 @@ pub(crate) fn owners<'a>(
             let key = frontend.internal_key();
             let address = IpAddr::from(frontend.key.address);
             let holder = holders.get(&key.address).copied();
-            if announced.contains(&address) {
-                owners.entry(key).or_insert(holder.unwrap_or(name));
-            } else if assigned.contains(&address) || key.is_node_port() {
+            if announced.contains(&address) || assigned.contains(&address) || key.is_node_port() {
                 owners.entry(key).or_insert(name);
             } else {
                 // Handle `externalIPs` last, because they have the lowest precedence when several

@@ -141,6 +141,28 @@ fn only_a_selected_node_announces_an_address() {
 }
 
 #[test]
+fn one_node_announces_a_shared_address() {
+    // Each row has the roles for the two services, and the nodes that may be chosen.
+    let rows: [(&[&str], &[&str], &[&str]); 4] = [
+        (&["a1", "a2"], &["a2", "a3"], &["a2"]),
+        (&["a1", "a3"], &["a1", "a2"], &["a1"]),
+        (&["a1"], &["a2"], &["a1", "a2"]),
+        (&["unused"], &["a3"], &["a3"]),
+    ];
+    for (first_roles, second_roles, expected) in rows {
+        let mut records = nodes_with_roles();
+        records.push(service_for_roles("shop/dns", first_roles));
+        records.push(service_for_roles("shop/web", second_roles));
+
+        let nodes = announcers(&records, &[]);
+        assert!(
+            nodes.len() == 1 && expected.contains(&nodes[0]),
+            "{nodes:?}"
+        );
+    }
+}
+
+#[test]
 fn all_nodes_choose_the_same_one_for_each_address() {
     let addresses: BTreeSet<IpAddr> = (1..=90)
         .map(|last| IpAddr::from([192, 0, 2, last]))

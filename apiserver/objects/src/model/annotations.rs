@@ -54,6 +54,16 @@ pub const REQUESTED_ADDRESSES: [&str; 5] = [
     "metallb.universe.tf/loadBalancerIPs",
     "kube-vip.io/loadbalancerIPs",
 ];
+/// Service: services with the same key get the same load balancer IP, if their ports differ.
+pub const SHARING_KEY: [&str; 2] = [
+    "lbipam.cilium.io/sharing-key",
+    "io.cilium/lb-ipam-sharing-key",
+];
+/// Service: the other namespaces whose services may share its load balancer IP, separated by commas, or `*` for all. Both services need it.
+pub const SHARING_NAMESPACES: [&str; 2] = [
+    "lbipam.cilium.io/sharing-cross-namespace",
+    "io.cilium/lb-ipam-sharing-cross-namespace",
+];
 /// Service: the older form of `spec.loadBalancerSourceRanges`, separated by commas.
 pub const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 

@@ -17,7 +17,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::service_policy::FailoverSettings;
-pub use load_balancer::{AddressCondition, LoadBalancer};
+pub use load_balancer::{AddressCondition, LoadBalancer, Sharing};
 pub(super) use load_balancing::is_http;
 
 #[derive(Clone, Debug, PartialEq, Eq)]

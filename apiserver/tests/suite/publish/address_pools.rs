@@ -265,3 +265,115 @@ fn policies_decide_which_nodes_announce_an_address() {
         assert_eq!(lacks_nodes, has_selector, "{problems:?}");
     }
 }
+
+/// Returns a service with the sharing key `mail`, which accepts the namespaces in the list `accepted`.
+fn sharing(namespace: &str, name: &str, port: u16, accepted: &str) -> Value {
+    let mut service = with(service(namespace, name), "ports", json!([{"port": port}]));
+    service["metadata"]["annotations"] = json!({
+        "lbipam.cilium.io/sharing-key": "mail",
+        "lbipam.cilium.io/sharing-cross-namespace": accepted,
+    });
+    service
+}
+
+fn with_local_traffic(service: Value, health_check_port: u16) -> Value {
+    let service = with(service, "externalTrafficPolicy", "Local");
+    with(service, "healthCheckNodePort", health_check_port)
+}
+
+#[test]
+fn services_share_an_address_only_if_they_agree_and_fit_together() {
+    let smtp = |accepted| sharing("shop", "smtp", 25, accepted);
+    let imap = |namespace, accepted| sharing(namespace, "imap", 143, accepted);
+    let on_port_25 = |protocol| {
+        let ports = json!([{"port": 25, "protocol": protocol}]);
+        with(imap("shop", ""), "ports", ports)
+    };
+    let local_smtp = with_local_traffic(smtp(""), 30_901);
+    let local_imap = with_local_traffic(imap("shop", ""), 30_902);
+    let other_pods = with(local_imap.clone(), "selector", json!({"app": "other"}));
+    let other_class = with(imap("shop", ""), "loadBalancerClass", "landbridge.io/bgp");
+
+    // Each row has the first service, a second service, and why it cannot have the same address.
+    let rows = [
+        (smtp(""), imap("shop", ""), None),
+        (smtp(""), on_port_25("UDP"), None),
+        (smtp("mail, bank"), imap("bank", "*"), None),
+        (local_smtp.clone(), local_imap, None),
+        (
+            service("shop", "smtp"),
+            imap("shop", ""),
+            Some("the same lbipam.cilium.io/sharing-key"),
+        ),
+        (
+            smtp("*"),
+            service("shop", "imap"),
+            Some("is assigned to service shop/smtp"),
+        ),
+        (smtp(""), imap("bank", "*"), Some("the other's namespace")),
+        (
+            smtp("*"),
+            imap("bank", "mail"),
+            Some("the other's namespace"),
+        ),
+        (smtp(""), on_port_25("TCP"), Some("both have port 25 TCP")),
+        (smtp(""), other_class, Some("loadBalancerClass differs")),
+        (
+            local_smtp.clone(),
+            imap("shop", ""),
+            Some("externalTrafficPolicy differs"),
+        ),
+        (local_smtp, other_pods, Some("needs the same selector")),
+    ];
+    for (first, second, obstacle) in rows {
+        let mut cluster = Cluster::new();
+        cluster.apply(std::slice::from_ref(&first));
+        let addresses = cluster.apply(&[first.clone(), second.clone()]);
+        assert_eq!(addresses["smtp"], "192.0.2.1");
+        assert_eq!(
+            addresses["imap"] == "192.0.2.1",
+            obstacle.is_none(),
+            "{second}"
+        );
+
+        let addresses = cluster.apply(&[first, with(second, "loadBalancerIP", "192.0.2.1")]);
+        assert_eq!(addresses["smtp"], "192.0.2.1");
+        assert_eq!(addresses.contains_key("imap"), obstacle.is_none());
+        if let Some(obstacle) = obstacle {
+            cluster.assert_problem(obstacle);
+        }
+    }
+}
+
+#[test]
+fn a_shared_address_does_not_lead_into_the_pool_of_another_namespace() {
+    let mut cluster = Cluster::new();
+    let owner = [
+        shop_pool("198.51.100.0/24"),
+        sharing("shop", "smtp", 25, "*"),
+    ];
+    cluster.apply(&owner);
+
+    let addresses = cluster.apply(&[&owner[..], &[sharing("bank", "imap", 143, "*")]].concat());
+    assert_eq!(addresses["imap"], "192.0.2.1");
+}
+
+#[test]
+fn the_service_that_has_had_an_address_longest_keeps_it() {
+    let since = |mut service: Value, time: &str| {
+        let condition =
+            json!({"type": "landbridge.io/LoadBalancerAddress", "lastTransitionTime": time});
+        service["status"] = json!({"conditions": [condition]});
+        service
+    };
+    let owner = since(sharing("shop", "smtp", 25, "*"), "2027-01-01T00:00:00Z");
+    let guest = |port| since(sharing("bank", "guest", port, "*"), "2027-01-02T00:00:00Z");
+
+    let mut cluster = Cluster::new();
+    let shared = cluster.apply(&[owner.clone(), guest(143)]);
+    assert_eq!(shared["guest"], shared["smtp"]);
+
+    let addresses = cluster.apply(&[owner, guest(25)]);
+    assert_eq!(addresses["smtp"], shared["smtp"]);
+    assert_ne!(addresses["guest"], shared["smtp"]);
+}

@@ -1,7 +1,9 @@
 //! Assigns IPs from the pools to services of type `LoadBalancer`, one per address family.
 //!
 //! - A service keeps its addresses for as long as it asks for them and their pool selects it.
-//! - No two services share an address. A service never gets a node IP or an address that another
+//! - Services share an address only if they [agree to](Client::check_sharing). If they stop agreeing,
+//!   the service that has had the address longest keeps it.
+//! - A service never gets a node IP or an address that another
 //!   load balancer has assigned.
 //! - Addresses in `externalIPs` are not reserved, because any tenant can set that field.
 //! - The addresses of each family in a pool without a selector are a
@@ -10,10 +12,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use landbridge_kvstore_schema::{AddressRange, IpPrefix, NamespacedName};
+use landbridge_kvstore_schema::{AddressRange, IpPrefix, NamespacedName, TrafficPolicy};
 
 use super::allocator::Item as _;
 use super::released::Released;
+use crate::model::annotations::{SHARING_KEY, SHARING_NAMESPACES};
 use crate::model::load_balancer_pool::{AddressPools, Pool};
 use crate::model::shared_pool::{Reserved, SharedPool};
 use crate::model::{LoadBalancer, Objects, Service};
@@ -40,7 +43,8 @@ struct Client<'a> {
 enum Holder<'a> {
     /// A node, or a service whose address the pools do not manage at present. The text names it.
     Other(String),
-    Client(Client<'a>),
+    /// The services that share the address, or a single service. The list is not empty.
+    Clients(Vec<Client<'a>>),
 }
 
 /// The addresses of one IP family in one pool.
@@ -56,6 +60,8 @@ struct Supply<'a> {
 struct Assignment<'a> {
     pools: &'a AddressPools,
     holders: BTreeMap<IpAddr, Holder<'a>>,
+    /// The addresses of the services with each sharing key.
+    shared: BTreeMap<&'a str, BTreeSet<IpAddr>>,
     result: AssignedIps,
 }
 
@@ -71,6 +77,7 @@ pub fn assign(
     let mut assignment = Assignment {
         pools,
         holders: BTreeMap::new(),
+        shared: BTreeMap::new(),
         result: AssignedIps::default(),
     };
 
@@ -131,6 +138,54 @@ impl Client<'_> {
         let mut cluster_ips = self.service.cluster_ips.given();
         cluster_ips.any(|address| address.is_ipv4() == is_ipv4)
     }
+
+    /// Checks that this service and `other` can have the same address. The error completes the phrase
+    /// "cannot share it, because". The rules are Cilium's, apart from the rule for classes.
+    fn check_sharing(&self, other: &Self) -> Result<(), String> {
+        let own_service = self.service;
+        let other_service = other.service;
+
+        let sharing = self.load_balancer.sharing.as_ref();
+        let Some((own_sharing, other_sharing)) = sharing
+            .zip(other.load_balancer.sharing.as_ref())
+            .filter(|(own, other)| own.key == other.key)
+        else {
+            return Err(format!("they do not have the same {}", SHARING_KEY[0]));
+        };
+
+        let own_namespace = &own_service.name.namespace;
+        let other_namespace = &other_service.name.namespace;
+        let do_both_accept =
+            own_sharing.accepts(other_namespace) && other_sharing.accepts(own_namespace);
+        if own_namespace != other_namespace && !do_both_accept {
+            let annotation = SHARING_NAMESPACES[0];
+            return Err(format!("each needs the other's namespace in {annotation}"));
+        }
+
+        let common_port = own_service.ports.iter().find(|port| {
+            let mut other_ports = other_service.ports.iter();
+            other_ports.any(|other| other.port == port.port && other.protocol == port.protocol)
+        });
+        if let Some(port) = common_port {
+            return Err(format!("both have port {} {}", port.port, port.protocol));
+        }
+
+        if self.load_balancer.class != other.load_balancer.class {
+            return Err("their loadBalancerClass differs".to_owned());
+        }
+
+        // One node receives the traffic for both services, so it needs a backend of both.
+        let traffic = own_service.external.traffic;
+        let have_same_pods =
+            !own_service.selector.is_empty() && own_service.selector == other_service.selector;
+        if traffic != other_service.external.traffic {
+            Err("their externalTrafficPolicy differs".to_owned())
+        } else if traffic == TrafficPolicy::Local && !have_same_pods {
+            Err("externalTrafficPolicy Local needs the same selector in both".to_owned())
+        } else {
+            Ok(())
+        }
+    }
 }
 
 impl Supply<'_> {
@@ -166,7 +221,13 @@ impl<'a> Assignment<'a> {
 
     /// Lets services keep their previous load balancer IPs, if the IPs still match their requests.
     fn keep_earlier(&mut self, clients: &[Client<'a>], earlier: &LoadBalancerIps) {
-        for client in clients {
+        let mut longest_first = clients.to_vec();
+        longest_first.sort_by_key(|client| {
+            let assigned_at = client.load_balancer.assigned_at.as_ref();
+            (assigned_at.is_none(), assigned_at)
+        });
+
+        for client in &longest_first {
             for address in earlier.get(&client.service.name).into_iter().flatten() {
                 let may_keep =
                     client.wants(*address) && self.pools.may_keep(client.service, *address);
@@ -237,7 +298,7 @@ impl<'a> Assignment<'a> {
             if address.is_ipv4() == is_ipv4 && pool.contains(*address) {
                 match holder {
                     Holder::Other(_) => capacity = capacity.saturating_sub(1),
-                    Holder::Client(client) => namespaces.push(&client.service.name.namespace),
+                    Holder::Clients(clients) => namespaces.push(&clients[0].service.name.namespace),
                 }
             }
         }
@@ -279,11 +340,14 @@ impl<'a> Assignment<'a> {
         supply: &mut Supply<'_>,
     ) -> Result<(), String> {
         self.check_available(client, address)?;
-        supply
-            .check_reserve(client)
-            .map_err(|reserved| format!("but {reserved}"))?;
 
-        supply.shares.add(&client.service.name.namespace);
+        // A shared address counts only for its first service.
+        if !self.holders.contains_key(&address) {
+            supply
+                .check_reserve(client)
+                .map_err(|reserved| format!("but {reserved}"))?;
+            supply.shares.add(&client.service.name.namespace);
+        }
         self.give(client, address);
         Ok(())
     }
@@ -315,6 +379,11 @@ impl<'a> Assignment<'a> {
             && client.request(is_ipv4).is_none()
             && !self.has_address(client, is_ipv4);
         if !needs_address {
+            return;
+        }
+
+        if let Some(address) = self.address_to_share(client, is_ipv4) {
+            self.give(client, address);
             return;
         }
 
@@ -351,6 +420,21 @@ impl<'a> Assignment<'a> {
         self.report(client, problem);
     }
 
+    /// Returns an address of other services that `client` can share.
+    fn address_to_share(&self, client: Client<'_>, is_ipv4: bool) -> Option<IpAddr> {
+        let key = client.load_balancer.sharing.as_ref()?.key.as_str();
+        let is_offered = |address: IpAddr| {
+            let mut pools = self.pools.pools().iter();
+            pools.any(|pool| pool.is_open && pool.contains(address) && pool.selects(client.service))
+        };
+
+        self.shared.get(key)?.iter().copied().find(|address| {
+            address.is_ipv4() == is_ipv4
+                && is_offered(*address)
+                && self.check_available(client, *address).is_ok()
+        })
+    }
+
     fn take_free(&mut self, client: Client<'a>, supply: &mut Supply<'_>) -> Result<(), String> {
         supply.check_reserve(client)?;
 
@@ -366,15 +450,29 @@ impl<'a> Assignment<'a> {
     }
 
     /// Checks that no other holder keeps `client` from having `address`.
-    fn check_available(&self, _client: Client<'_>, address: IpAddr) -> Result<(), String> {
-        let holder = match self.holders.get(&address) {
-            None => return Ok(()),
-            Some(Holder::Other(holder)) => holder.clone(),
-            Some(Holder::Client(other)) => format!("service {}", other.service.name),
+    fn check_available(&self, client: Client<'_>, address: IpAddr) -> Result<(), String> {
+        let taken_by = |holder: &str| {
+            format!("which is assigned to {holder}; use another one, or omit the request")
         };
-        Err(format!(
-            "which is assigned to {holder}; use another one, or omit the request"
-        ))
+        let others = match self.holders.get(&address) {
+            None => return Ok(()),
+            Some(Holder::Other(holder)) => return Err(taken_by(holder)),
+            Some(Holder::Clients(others)) => others,
+        };
+
+        for other in others {
+            let name = &other.service.name;
+            match client.check_sharing(other) {
+                Ok(()) => {}
+                Err(reason) if client.load_balancer.sharing.is_some() => {
+                    return Err(format!(
+                        "but cannot share it with service {name}, because {reason}"
+                    ));
+                }
+                Err(_) => return Err(taken_by(&format!("service {name}"))),
+            }
+        }
+        Ok(())
     }
 
     fn has_address(&self, client: Client<'_>, is_ipv4: bool) -> bool {
@@ -384,7 +482,13 @@ impl<'a> Assignment<'a> {
     }
 
     fn give(&mut self, client: Client<'a>, address: IpAddr) {
-        self.holders.insert(address, Holder::Client(client));
+        let entry = self.holders.entry(address);
+        if let Holder::Clients(clients) = entry.or_insert(Holder::Clients(Vec::new())) {
+            clients.push(client);
+        }
+        if let Some(sharing) = &client.load_balancer.sharing {
+            self.shared.entry(&sharing.key).or_default().insert(address);
+        }
 
         let addresses = self.result.ips.entry(client.service.name.clone());
         addresses.or_default().insert(address);

@@ -5,6 +5,8 @@ pub(super) mod validation;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use landbridge_kvstore_schema::ObjectName;
+
 use crate::model::addresses::comma_separated;
 use crate::model::load_balancer_pool::{BGP_CLASSES, L2_CLASSES};
 
@@ -18,6 +20,10 @@ pub struct LoadBalancer {
     pub class: Option<String>,
     /// The load balancer IPs that the service requests, at most one per IP family.
     pub requested: BTreeSet<IpAddr>,
+    /// With which services the service shares its addresses. `None` if it does not share them.
+    pub sharing: Option<Sharing>,
+    /// When the service got its addresses, in the format of RFC 3339, if its status says so.
+    pub assigned_at: Option<String>,
     /// The load balancer IPs that Landbridge has assigned to the service in this cluster.
     pub assigned: BTreeSet<IpAddr>,
     /// Whether another load balancer implementation has assigned an address to the service.
@@ -27,6 +33,22 @@ pub struct LoadBalancer {
     /// The status condition in which Landbridge has reported whether the service got a load
     /// balancer IP.
     pub condition: Option<AddressCondition>,
+}
+
+/// The annotations with which a service offers to share its load balancer addresses.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Sharing {
+    /// Only services with the same key share an address. It is not empty.
+    pub key: String,
+    /// The other namespaces whose services are accepted. `*` stands for all namespaces.
+    pub namespaces: BTreeSet<String>,
+}
+
+impl Sharing {
+    /// Whether the service accepts services from `namespace`, which is not its own.
+    pub fn accepts(&self, namespace: &ObjectName) -> bool {
+        self.namespaces.contains("*") || self.namespaces.contains(namespace.as_str())
+    }
 }
 
 impl LoadBalancer {

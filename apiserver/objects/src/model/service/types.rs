@@ -85,6 +85,8 @@ pub struct ServiceCondition {
     pub condition_type: Option<String>,
     pub status: Option<String>,
     pub message: Option<String>,
+    #[serde(rename = "lastTransitionTime")]
+    pub last_transition_time: Option<String>,
 }
 
 #[derive(Clone, Debug, Deserialize)]

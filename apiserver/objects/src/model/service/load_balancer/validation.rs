@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::model::annotations::REQUESTED_ADDRESSES;
+use crate::model::annotations::{REQUESTED_ADDRESSES, SHARING_KEY, SHARING_NAMESPACES};
 use crate::model::fields::{FieldPath, Warnings, ip};
 use crate::model::service::external::ServiceType;
 use crate::model::service::types;
-use crate::model::{AddressCondition, LoadBalancer};
+use crate::model::{AddressCondition, LoadBalancer, Sharing};
 
 /// The type of the condition that Cilium adds to each service whose addresses it manages.
 const CILIUM_CONDITION: &str = "cilium.io/IPAMRequestSatisfied";
@@ -61,6 +61,10 @@ pub(in crate::model::service) fn load_balancer(
         } else {
             BTreeSet::new()
         },
+        sharing: sharing(object),
+        assigned_at: own_condition
+            .or_else(|| condition_of_type(CILIUM_CONDITION))
+            .and_then(|condition| condition.last_transition_time.clone()),
         is_foreign: !ingress.is_empty() && !is_assigned_here,
         assigned_by_cilium: if is_assigned_by_cilium {
             addresses.clone()
@@ -74,6 +78,19 @@ pub(in crate::model::service) fn load_balancer(
         },
         condition,
     }))
+}
+
+fn sharing(object: &types::Service) -> Option<Sharing> {
+    let annotations = object.metadata.annotations.as_ref()?;
+    let value_of = |names: [&str; 2]| names.into_iter().find_map(|name| annotations.get(name));
+
+    let key = value_of(SHARING_KEY).filter(|key| !key.is_empty())?;
+    let lists = value_of(SHARING_NAMESPACES).into_iter();
+    let namespaces = lists.flat_map(|list| list.split(','));
+    Some(Sharing {
+        key: key.clone(),
+        namespaces: namespaces.map(|name| name.trim().to_owned()).collect(),
+    })
 }
 
 /// Returns the load balancer IPs that a service requests in an annotation or else in
