@@ -133,6 +133,9 @@ loadBalancer:
   # Assign pool addresses to services without a `loadBalancerClass`. If false, only services of
   # class `landbridge.io/l2-announcer` or `landbridge.io/bgp` get an address.
   isDefault: true
+  # Load balancing algorithm of the services without the annotation
+  # `service.cilium.io/lb-algorithm`: `random`, `round-robin` or `maglev`
+  algorithm: random
   # XDP acceleration for NodePort and LoadBalancer traffic. `native` reports uplinks without XDP
   # support as a problem; `best-effort` tolerates them
   acceleration: disabled

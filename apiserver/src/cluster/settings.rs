@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use landbridge_kvstore_schema::{
-    AddressRange, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters,
-    NodePortRange, Origin,
+    AddressRange, BalanceAlgorithm, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace,
+    MaxClusters, NodePortRange, Origin,
 };
 use landbridge_objects::addresses::{
     ClusterCidrs, ExternalIps, Ipam, is_host_address_range, is_host_range, overlap,
@@ -15,6 +15,7 @@ use landbridge_objects::addresses::{
 use landbridge_objects::bgp::BgpSettings;
 use landbridge_objects::identities::LabelFilter;
 use landbridge_objects::load_balancer_pool::LoadBalancerPool;
+use landbridge_objects::service::balance_algorithm;
 
 use super::bgp_settings::BgpArgs;
 use crate::store::{StoreArgs, StoreSettings};
@@ -154,6 +155,11 @@ pub struct NetworkArgs {
     #[arg(long, action = clap::ArgAction::Set, default_value_t = true, value_name = "BOOL")]
     pub load_balancer_default: bool,
 
+    /// Load balancing algorithm of the services without the annotation service.cilium.io/lb-algorithm:
+    /// random, round-robin or maglev
+    #[arg(long, value_name = "NAME", default_value = "random", value_parser = balance_algorithm)]
+    pub load_balancer_algorithm: BalanceAlgorithm,
+
     #[command(flatten)]
     pub bgp: BgpArgs,
 }
@@ -224,6 +230,7 @@ pub struct ClusterSettings {
     pub cidrs: ClusterCidrs,
     pub identity_labels: LabelFilter,
     pub external_ips: ExternalIps,
+    pub default_algorithm: BalanceAlgorithm,
     /// The encryption mode for traffic within the cluster.
     pub encryption: EncryptionMode,
     pub bgp: BgpSettings,
@@ -309,6 +316,7 @@ impl ClusterSettings {
                 cidrs: network.external_ip_cidr,
                 ..ExternalIps::default()
             },
+            default_algorithm: network.load_balancer_algorithm,
             bgp: network.bgp.settings()?,
             apis,
             store,

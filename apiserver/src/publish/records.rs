@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::time::SystemTime;
 
 use landbridge_kvstore_schema::{
-    AddressType, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode,
+    AddressType, BalanceAlgorithm, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode,
     EndpointSlicesExportMode, Family, Identity, IpIdentityPair, IpOrPrefix, IpPrefix, Kind, Labels,
     LandbridgeKey, LandbridgeRecord, NamespacedName, Node as NodeRecord, NodeAddress, NodeKeys,
     NumericIdentity, Origin, ReuseRecord, ServiceCidrs, SharedFacts, Translation,
@@ -34,6 +34,8 @@ pub struct ClusterFacts {
     /// The filter that selects which pod labels are part of security identities.
     pub identity_labels: LabelFilter,
     pub external_ips: ExternalIps,
+    /// The load balancing algorithm of the services that do not choose one.
+    pub default_algorithm: BalanceAlgorithm,
     /// Encryption mode for traffic within the cluster.
     pub encryption: EncryptionMode,
     pub bgp: BgpSettings,

@@ -227,13 +227,18 @@ impl<'a> ServiceBackends<'a> {
             external.addresses.remove(&address);
         }
 
+        let mut balance = self.balance.clone();
+        if !self.service.has_algorithm {
+            balance.algorithm = facts.default_algorithm;
+        }
+
         LocalService {
             addresses: self.service.cluster_ips.given().collect(),
             ports: ports.iter().map(to_local_port).collect(),
             global: *global,
             shared: *shared,
             affinity: *affinity,
-            balance: self.balance.clone(),
+            balance,
             traffic: *traffic,
             external,
             backends,

@@ -122,6 +122,7 @@ pub(crate) fn cluster_facts(settings: &ClusterSettings) -> ClusterFacts {
         cidrs: settings.cidrs.clone(),
         identity_labels: settings.identity_labels.clone(),
         external_ips: settings.external_ips.clone(),
+        default_algorithm: settings.default_algorithm,
         encryption: settings.encryption,
         bgp: settings.bgp.clone(),
         ports,

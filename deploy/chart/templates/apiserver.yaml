@@ -273,6 +273,9 @@ spec:
             - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_POOL, value: {{ join "," .Values.loadBalancer.pool | quote }}}
             {{- end }}
             - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_DEFAULT, value: {{ .Values.loadBalancer.isDefault | quote }}}
+            {{- with .Values.loadBalancer.algorithm }}
+            - {name: LANDBRIDGE_APISERVER_LOAD_BALANCER_ALGORITHM, value: {{ quote . }}}
+            {{- end }}
             - {name: LANDBRIDGE_APISERVER_BGP_OBJECTS, value: {{ .Values.bgpControlPlane.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_BGP_SECRETS_NAMESPACE, value: {{ quote .Values.bgpControlPlane.secretsNamespace.name }}}
             {{- if .Values.bgp.peers }}

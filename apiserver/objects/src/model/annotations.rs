@@ -10,7 +10,7 @@ pub const SHARED: [&str; 2] = ["service.cilium.io/shared", "io.cilium/shared-ser
 pub const SYNC_SLICES: &str = "service.cilium.io/global-sync-endpoint-slices";
 /// Service: `local` prefers backends in the client's cluster, and `remote` prefers backends in other clusters. Default: `none`.
 pub const AFFINITY: [&str; 2] = ["service.cilium.io/affinity", "io.cilium/service-affinity"];
-/// Service: the load balancing algorithm, `random` (the default), `round-robin` or `maglev`.
+/// Service: the load balancing algorithm, `random`, `round-robin` or `maglev`. Default: the chart's `loadBalancer.algorithm`, which is `random`.
 pub const ALGORITHM: &str = "service.cilium.io/lb-algorithm";
 /// Service: `enabled` turns on L7 load balancing, which selects a backend for each HTTP or gRPC request from a pod instead of each connection.
 pub const PER_REQUEST: &str = "service.cilium.io/lb-l7";

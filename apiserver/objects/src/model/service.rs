@@ -18,6 +18,7 @@ use landbridge_kvstore_schema::{
 
 use super::service_policy::FailoverSettings;
 pub use load_balancer::{AddressCondition, LoadBalancer, Sharing};
+pub use load_balancing::balance_algorithm;
 pub(super) use load_balancing::is_http;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,6 +45,8 @@ pub struct Service {
     /// The settings for balancing traffic across the service's backends. Failover is configured
     /// separately, in `failover`.
     pub balance: LoadBalancing,
+    /// Whether an annotation has chosen the algorithm in `balance`. Otherwise the cluster's default applies.
+    pub has_algorithm: bool,
     /// The failover settings from annotations. A `GlobalServicePolicy` may supply the unset values.
     pub failover: FailoverSettings,
     /// The traffic policy for connections to the cluster IP (`internalTrafficPolicy`).

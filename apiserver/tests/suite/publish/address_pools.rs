@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use landbridge_apiserver::publish::ClusterFacts;
-use landbridge_kvstore_schema::{LandbridgeRecord as _, LocalService};
+use landbridge_kvstore_schema::{BalanceAlgorithm, LandbridgeRecord as _, LocalService};
 use landbridge_objects::control_plane::{Allocations, complete};
 use landbridge_objects::{ObjectId, Objects};
 use serde_json::{Value, json};
@@ -212,6 +212,26 @@ fn a_pool_in_conflict_says_with_what() {
     cluster.assert_problem("pods: 10.1.7.0/24 overlaps 10.1.0.0/16");
     cluster.assert_problem("services: 10.96.0.0/24 overlaps 10.96.0.0/16");
     assert_eq!(cluster.problems.len(), 3);
+}
+
+#[test]
+fn a_service_without_an_algorithm_gets_the_default_of_the_cluster() {
+    let mut cluster = Cluster::new();
+    cluster.facts.default_algorithm = BalanceAlgorithm::Maglev;
+
+    for (annotations, expected) in [
+        (json!({}), BalanceAlgorithm::Maglev),
+        (
+            json!({"service.cilium.io/lb-algorithm": "random"}),
+            BalanceAlgorithm::Random,
+        ),
+    ] {
+        let mut web = service("shop", "web");
+        web["metadata"]["annotations"] = annotations;
+
+        let (record, _) = cluster.publish(&declare(&[web]));
+        assert_eq!(record.balance.algorithm, expected);
+    }
 }
 
 fn l2_policy(spec: &Value) -> Value {

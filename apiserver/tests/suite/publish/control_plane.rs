@@ -40,6 +40,7 @@ pub(super) fn with_address(name: &str, cluster_ips: ClusterIps) -> Service {
         shared: false,
         affinity: Affinity::None,
         balance: LoadBalancing::default(),
+        has_algorithm: false,
         failover: FailoverSettings::default(),
         traffic: TrafficPolicy::Cluster,
         distribution: TrafficDistribution::Any,

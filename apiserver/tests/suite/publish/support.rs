@@ -9,7 +9,8 @@ use std::time::UNIX_EPOCH;
 use landbridge_apiserver::publish::{ClusterFacts, Publication};
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters, Origin,
+    BalanceAlgorithm, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters,
+    Origin,
 };
 use landbridge_objects::Objects;
 use landbridge_objects::addresses::ClusterCidrs;
@@ -29,6 +30,7 @@ pub(crate) fn facts(cluster: &str, id: u32) -> ClusterFacts {
         },
         version: "0.1.0".to_owned(),
         bgp: landbridge_objects::bgp::BgpSettings::default(),
+        default_algorithm: BalanceAlgorithm::default(),
         has_mcs_api: true,
         syncs_slices: true,
         ports: [2379].into(),

@@ -349,10 +349,21 @@ struct ExternalIps {
 struct LoadBalancer {
     pool: Vec<String>,
     is_default: bool,
+    #[serde(default)]
+    algorithm: Algorithm,
     acceleration: Acceleration,
     mode: ForwardingMode,
     #[schemars(inner(pattern(r"^[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?$")))]
     dsr_clusters: Vec<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "kebab-case")]
+enum Algorithm {
+    #[default]
+    Random,
+    RoundRobin,
+    Maglev,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]

@@ -137,7 +137,11 @@ fn request_balancing(
     })
 }
 
-fn balance_algorithm(text: &str) -> Result<BalanceAlgorithm, String> {
+/// Parses the name of a load balancing algorithm, as the annotation and the apiserver's flag have it.
+///
+/// # Errors
+/// A message with the valid names.
+pub fn balance_algorithm(text: &str) -> Result<BalanceAlgorithm, String> {
     match text.to_ascii_lowercase().as_str() {
         "random" | "" => Ok(BalanceAlgorithm::Random),
         "maglev" => Ok(BalanceAlgorithm::Maglev),

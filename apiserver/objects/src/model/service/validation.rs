@@ -88,6 +88,9 @@ impl Service {
             .into(),
             export: None,
             balance,
+            has_algorithm: annotations
+                .get(ALGORITHM)
+                .is_some_and(|name| !name.is_empty()),
             failover: failover_settings(&annotations, warnings),
             ports,
             selector: spec.selector.clone().unwrap_or_default(),
