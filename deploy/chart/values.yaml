@@ -1,5 +1,6 @@
 # Default values for Landbridge. Values have the same names as their equivalents in Cilium's chart.
-# Other common Cilium values are accepted and reported as having no effect; see without-effect.txt.
+# Other common Cilium values are accepted and reported as having no effect; see without-effect.txt
+# and fixed-values.txt.
 
 cluster:
   # Name of this cluster, unique among connected clusters. Defaults to a name such as

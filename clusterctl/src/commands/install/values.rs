@@ -1,6 +1,7 @@
 //! The values of the Helm chart. `deploy/chart/values.yaml` explains them and has the defaults.
 
 mod bgp;
+mod fixed_values;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use self::bgp::{Bgp, BgpControlPlane};
+use self::fixed_values::FixedValue;
 
 /// The image repository in the sources of the chart, for an image that is loaded on each node.
 const LOCAL_IMAGE_REPOSITORY: &str = "localhost/landbridge";
@@ -505,6 +507,10 @@ impl Values {
             merge(&mut values, &normalized(layer.clone()).values);
         }
         remove_nulls(&mut values);
+
+        for fixed in FixedValue::all() {
+            fixed.check(&values)?;
+        }
         serde_path_to_error::deserialize(values).context("invalid value for the chart")
     }
 
@@ -659,6 +665,9 @@ pub(super) struct Normalized {
 /// Converts the alternative forms of chart values that Cilium accepts, such as a list of devices
 /// or a port in quotes, to the form that this chart expects. Removes values that have no effect.
 pub(super) fn normalized(mut values: Value) -> Normalized {
+    let accepted = FixedValue::all().filter(|fixed| fixed.check(&values).is_ok());
+    let fixed_paths: Vec<_> = accepted.map(|fixed| fixed.ignored_path()).collect();
+
     let mut remove = |path: &str| {
         let pointer = format!("/{}", path.replace('.', "/"));
         let (parent, name) = pointer.rsplit_once('/')?;
@@ -666,6 +675,7 @@ pub(super) fn normalized(mut values: Value) -> Normalized {
     };
     let without_effect = WITHOUT_EFFECT
         .lines()
+        .chain(fixed_paths)
         .filter(|path| remove(path).is_some())
         .collect();
 
@@ -838,6 +848,38 @@ mod tests {
     }
 
     #[test]
+    fn a_missing_feature_is_accepted_only_while_it_is_off() {
+        let off = json!({
+            "egressGateway": {"enabled": false},
+            "ingressController": {"loadbalancerMode": "shared"},
+            "policyEnforcementMode": "default",
+        });
+        assert_eq!(
+            normalized(off.clone()).without_effect,
+            [
+                "egressGateway",
+                "ingressController",
+                "policyEnforcementMode"
+            ]
+        );
+        Values::new(&[off]).unwrap();
+
+        for (given, expected) in [
+            (
+                json!({"egressGateway": {"enabled": true}}),
+                "egressGateway.enabled: Landbridge supports only false",
+            ),
+            (
+                json!({"policyEnforcementMode": "always"}),
+                "only \"default\", and not \"always\"",
+            ),
+        ] {
+            let error = Values::new(&[given]).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
     fn wrong_values_are_refused() {
         let check = |assignments: &str| {
             let valid = "cluster.name=a,cluster.id=1,ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
@@ -896,12 +938,15 @@ mod tests {
         let mut schema =
             serde_json::to_value(generator.into_generator().into_root_schema_for::<Values>())
                 .unwrap();
-        for path in WITHOUT_EFFECT.lines().chain(PARENT_CHART_VALUES) {
+        let ignored = WITHOUT_EFFECT.lines().chain(PARENT_CHART_VALUES);
+        let ignored = ignored.map(|path| (path, json!(true)));
+        let fixed = FixedValue::all().map(|fixed| (fixed.ignored_path(), fixed.schema()));
+        for (path, field_schema) in ignored.chain(fixed) {
             let field = path
                 .split('.')
                 .fold(&mut schema, |parent, name| &mut parent["properties"][name]);
             assert!(field.is_null(), "{path} has an effect");
-            *field = json!(true);
+            *field = field_schema;
         }
         let current = fs::read_to_string(&path).unwrap_or_default();
         let current: Value = serde_json::from_str(&current).unwrap_or_default();
