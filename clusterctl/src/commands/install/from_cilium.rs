@@ -12,9 +12,9 @@ use clap::Args;
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::{Api, Client, Error, ResourceExt as _};
-use landbridge_objects::bgp;
+use landbridge_objects::{Kind, bgp};
 use landbridge_output::{Format, Mark, escaped, print_line};
-use serde_json::json;
+use serde_json::{Value, json};
 
 pub(crate) use self::assessment::setting;
 use self::assessment::{Assessment, CiliumCluster, Finding, Outcome, UNREAD_KINDS};
@@ -33,7 +33,7 @@ const POLICY_KINDS: [(&str, &str); 3] = [
 /// Report what would work, differ or be missing after migrating from Cilium
 ///
 /// Reads Cilium's configuration, policies, annotations and other objects without changing them, and
-/// prints the equivalent Landbridge chart values.
+/// prints the equivalent Landbridge chart values if nothing is missing.
 #[derive(Args, Debug)]
 #[command(after_help = "\
 Examples:
@@ -49,7 +49,7 @@ pub(crate) struct FromCilium {
     /// Path to the kubeconfig file [default: KUBECONFIG or ~/.kube/config]
     #[arg(long, value_name = "FILE")]
     kubeconfig: Option<PathBuf>,
-    /// Write the values to this file, for `clusterctl install --values`
+    /// Write the values to this file, for `clusterctl install --values`, unless something is missing
     #[arg(long, value_name = "FILE")]
     write_values: Option<PathBuf>,
     /// Output format
@@ -70,22 +70,11 @@ impl FromCilium {
         })?;
         let Assessment { findings, values } = cluster.assess();
 
-        // Check that `clusterctl install` can parse the Helm chart values that were derived from
-        // Cilium's settings.
-        Values::new(std::slice::from_ref(&values))
-            .context("Cilium's settings have no counterpart")?;
-
-        let yaml = serde_saphyr::to_string(&values)?;
-        if let Some(path) = &self.write_values {
-            fs::write(path, &yaml)
-                .with_context(|| format!("--write-values: cannot write {}", path.display()))?;
-        }
-
-        let missing_count = findings
-            .iter()
-            .filter(|finding| finding.outcome == Outcome::Missing)
-            .count();
-        let exit_code = ExitCode::from(if missing_count == 0 { 0 } else { PROBLEMS });
+        let yaml = match &values {
+            Some(values) => Some(self.save_values(values)?),
+            None => None,
+        };
+        let exit_code = ExitCode::from(if values.is_some() { 0 } else { PROBLEMS });
 
         let document = json!({"apiVersion": "landbridge.io/v1alpha1", "kind": "CiliumAssessment", "findings": findings, "values": values});
         if let Some(text) = self.output.document(&document)? {
@@ -93,7 +82,28 @@ impl FromCilium {
         }
 
         print_findings(&findings)?;
+        match yaml {
+            Some(yaml) => self.print_values(&yaml)?,
+            None => print_missing(&findings)?,
+        }
+        Ok(exit_code)
+    }
 
+    /// Writes the chart values to the requested file, if there is one. Returns them as YAML.
+    fn save_values(&self, values: &Value) -> anyhow::Result<String> {
+        // Check that `clusterctl install` can parse the values.
+        Values::new(std::slice::from_ref(values))
+            .context("Cilium's settings have no counterpart")?;
+
+        let yaml = serde_saphyr::to_string(values)?;
+        if let Some(path) = &self.write_values {
+            fs::write(path, &yaml)
+                .with_context(|| format!("--write-values: cannot write {}", path.display()))?;
+        }
+        Ok(yaml)
+    }
+
+    fn print_values(&self, yaml: &str) -> anyhow::Result<()> {
         match &self.write_values {
             Some(path) => print_line(format_args!(
                 "\nThe values for the chart are in {}",
@@ -104,18 +114,23 @@ impl FromCilium {
                 yaml.lines().map(escaped).collect::<Vec<_>>().join("\n  ")
             ))?,
         }
-        match missing_count {
-            0 => print_line(format_args!(
-                "\n{} nothing is missing; docs/from-cilium.md has the next steps",
-                Mark::Good
-            ))?,
-            _ => print_line(format_args!(
-                "\n{} missing: {missing_count}. The cluster can keep Cilium, and still join a mesh: docs/cilium.md",
-                Mark::Bad
-            ))?,
-        }
-        Ok(exit_code)
+        print_line(format_args!(
+            "\n{} nothing is missing; docs/from-cilium.md has the next steps",
+            Mark::Good
+        ))
     }
+}
+
+fn print_missing(findings: &[Finding]) -> anyhow::Result<()> {
+    let missing = findings
+        .iter()
+        .filter(|finding| finding.outcome == Outcome::Missing);
+    print_line(format_args!(
+        "\n{} missing: {}, so there are no values for the chart. The cluster can keep Cilium, and still join a mesh: \
+         docs/cilium.md",
+        Mark::Bad,
+        missing.count()
+    ))
 }
 
 /// Prints the Cilium features in use, grouped under the headings "Works", "Differs" and "Missing".
@@ -160,9 +175,10 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
             .policies
             .extend(list(client, api_version, kind, Content::Full).await?);
     }
-    for (kind, _) in bgp::KINDS {
+    let bgp_kinds = bgp::KINDS.into_iter().map(|(kind, _)| kind);
+    for kind in bgp_kinds.chain([Kind::IpPool, Kind::L2Policy]) {
         let objects = list(client, kind.api_version(), kind.name(), Content::Full).await?;
-        cluster.bgp_objects.extend(objects);
+        cluster.address_objects.extend(objects);
     }
     for resource in UNREAD_KINDS {
         let objects = list(

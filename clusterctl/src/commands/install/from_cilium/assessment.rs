@@ -9,8 +9,8 @@ use kube::api::DynamicObject;
 use landbridge_api::policies::File;
 use landbridge_checks as checks;
 use landbridge_kvstore_schema::IpPrefix;
-use landbridge_objects::bgp;
 use landbridge_objects::policy_lint::lint_files;
+use landbridge_objects::{Kind, bgp, load_balancer_pool};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -27,7 +27,7 @@ pub(super) struct UnreadKind {
     consequence: &'static str,
 }
 
-pub(super) const UNREAD_KINDS: [UnreadKind; 10] = [
+pub(super) const UNREAD_KINDS: [UnreadKind; 8] = [
     UnreadKind {
         api_version: "cilium.io/v2",
         kind: "CiliumEgressGatewayPolicy",
@@ -52,16 +52,6 @@ pub(super) const UNREAD_KINDS: [UnreadKind; 10] = [
         api_version: "cilium.io/v2alpha1",
         kind: "CiliumBGPPeeringPolicy",
         consequence: "convert it to a CiliumBGPClusterConfig",
-    },
-    UnreadKind {
-        api_version: "cilium.io/v2",
-        kind: "CiliumLoadBalancerIPPool",
-        consequence: "put its addresses into loadBalancer.pool, then delete it",
-    },
-    UnreadKind {
-        api_version: "cilium.io/v2alpha1",
-        kind: "CiliumL2AnnouncementPolicy",
-        consequence: "nodes announce the addresses of loadBalancer.pool, and no others",
     },
     UnreadKind {
         api_version: "cilium.io/v2alpha1",
@@ -90,7 +80,7 @@ struct SettingRule {
     text: &'static str,
 }
 
-const SETTINGS: [SettingRule; 29] = [
+const SETTINGS: [SettingRule; 34] = [
     SettingRule {
         key: "enable-hubble",
         values: &["true"],
@@ -136,8 +126,8 @@ const SETTINGS: [SettingRule; 29] = [
     SettingRule {
         key: "bpf-lb-algorithm",
         values: &["maglev"],
-        outcome: Differs,
-        text: "each service selects Maglev with service.cilium.io/lb-algorithm",
+        outcome: Works,
+        text: "all nodes select the same backend",
     },
     SettingRule {
         key: "bpf-lb-mode",
@@ -196,8 +186,8 @@ const SETTINGS: [SettingRule; 29] = [
     SettingRule {
         key: "auto-direct-node-routes",
         values: &["true"],
-        outcome: Missing,
-        text: "the network has to route the pod CIDRs. Otherwise use tunnels",
+        outcome: Differs,
+        text: "Landbridge adds no routes to other nodes, so the values select tunnels. Open UDP port 8472 between the nodes",
     },
     SettingRule {
         key: "ipam",
@@ -234,7 +224,37 @@ const SETTINGS: [SettingRule; 29] = [
         key: "enable-bgp-control-plane",
         values: &["true"],
         outcome: Differs,
-        text: "BGP announces only the load balancer addresses of loadBalancer.pool. docs/bgp.md lists all differences",
+        text: "nodes announce only addresses from pools. docs/bgp.md lists all differences",
+    },
+    SettingRule {
+        key: "enable-l2-announcements",
+        values: &["true"],
+        outcome: Differs,
+        text: "nodes announce only addresses from pools, and ignore the interfaces of a policy",
+    },
+    SettingRule {
+        key: "enable-l2-pod-announcements",
+        values: &["true"],
+        outcome: Missing,
+        text: "nodes do not answer ARP requests for pod IPs",
+    },
+    SettingRule {
+        key: "enable-node-ipam",
+        values: &["true"],
+        outcome: Missing,
+        text: "services of type LoadBalancer do not get node IPs",
+    },
+    SettingRule {
+        key: "enable-lb-ipam",
+        values: &["false"],
+        outcome: Differs,
+        text: "every CiliumLoadBalancerIPPool assigns addresses",
+    },
+    SettingRule {
+        key: "bpf-lb-external-clusterip",
+        values: &["true"],
+        outcome: Missing,
+        text: "external clients cannot rely on reaching cluster IPs",
     },
     SettingRule {
         key: "enable-ip-masq-agent",
@@ -274,8 +294,41 @@ const SETTINGS: [SettingRule; 29] = [
     },
 ];
 
+/// Cilium's settings for features that Landbridge lacks behind another CNI, each with the values that
+/// switch the feature on, and the consequence.
+const NOT_WITH_CHAINING: [(&str, &[&str], &str); 8] = [
+    (
+        "kube-proxy-replacement",
+        &["true", "strict"],
+        "kube-proxy has to serve external clients",
+    ),
+    ("enable-gateway-api", &["true"], "there are no Gateways"),
+    ("enable-wireguard", &["true"], "traffic is not encrypted"),
+    ("enable-ipsec", &["true"], "traffic is not encrypted"),
+    (
+        "enable-bandwidth-manager",
+        &["true"],
+        "there is no bandwidth manager",
+    ),
+    (
+        "bpf-lb-acceleration",
+        &["native", "best-effort"],
+        "there is no XDP",
+    ),
+    (
+        "bpf-lb-mode",
+        &["dsr", "hybrid"],
+        "there is no direct server return",
+    ),
+    (
+        "enable-l2-announcements",
+        &["true"],
+        "nodes do not serve load balancer addresses",
+    ),
+];
+
 /// Maps each Cilium setting to the equivalent value of the Landbridge chart.
-const VALUES: [(&str, &str); 25] = [
+const VALUES: [(&str, &str); 26] = [
     ("cluster-name", "cluster.name"),
     ("cluster-id", "cluster.id"),
     ("max-connected-clusters", "clustermesh.maxConnectedClusters"),
@@ -293,6 +346,7 @@ const VALUES: [(&str, &str); 25] = [
     ("policy-audit-mode", "policyAuditMode"),
     ("bpf-lb-sock-hostns-only", "socketLB.hostNamespaceOnly"),
     ("bpf-lb-acceleration", "loadBalancer.acceleration"),
+    ("bpf-lb-algorithm", "loadBalancer.algorithm"),
     ("enable-bandwidth-manager", "bandwidthManager.enabled"),
     ("enable-bgp-control-plane", "bgpControlPlane.enabled"),
     (
@@ -316,7 +370,7 @@ const VALUES: [(&str, &str); 25] = [
 ];
 
 /// The annotations of Cilium that Landbridge reads.
-const READ_ANNOTATIONS: [&str; 14] = [
+const READ_ANNOTATIONS: [&str; 18] = [
     "service.cilium.io/global",
     "service.cilium.io/forwarding-mode",
     "service.cilium.io/shared",
@@ -330,6 +384,10 @@ const READ_ANNOTATIONS: [&str; 14] = [
     "io.cilium/service-affinity",
     "lbipam.cilium.io/ips",
     "io.cilium/lb-ipam-ips",
+    "lbipam.cilium.io/sharing-key",
+    "io.cilium/lb-ipam-sharing-key",
+    "lbipam.cilium.io/sharing-cross-namespace",
+    "io.cilium/lb-ipam-sharing-cross-namespace",
     "clustermesh.cilium.io/global",
 ];
 /// Prefixes of the annotations that Cilium writes for its own use.
@@ -347,7 +405,8 @@ pub(super) struct CiliumCluster {
     /// The type of the `clustermesh-apiserver` Service, if the cluster has this Service.
     pub(super) store_service: Option<String>,
     pub(super) policies: Vec<DynamicObject>,
-    pub(super) bgp_objects: Vec<DynamicObject>,
+    /// The objects for BGP, the pools of load balancer addresses, and the L2 policies.
+    pub(super) address_objects: Vec<DynamicObject>,
     /// The cluster's objects of the resource kinds that Landbridge ignores ([`UNREAD_KINDS`]).
     pub(super) others: Vec<DynamicObject>,
     /// The objects that may carry Cilium annotations. Services are read in full, and for other
@@ -371,8 +430,9 @@ pub(super) struct Finding {
 
 pub(super) struct Assessment {
     pub(super) findings: Vec<Finding>,
-    /// The values for the Landbridge chart that match Cilium's settings.
-    pub(super) values: Value,
+    /// The values for the Landbridge chart that match Cilium's settings, or `None` if a feature is
+    /// missing. An installation with these values would break the cluster.
+    pub(super) values: Option<Value>,
 }
 
 /// Returns a value from `cilium-config`. The boolean spellings that Go's `ParseBool` accepts are
@@ -466,8 +526,11 @@ fn chart_value(key: &str, text: &str) -> Option<Value> {
 impl CiliumCluster {
     pub(super) fn assess(&self) -> Assessment {
         let mut findings = self.setting_findings();
+        findings.extend(self.chaining_findings());
+        findings.extend(self.direct_routes_finding());
         findings.extend(self.policy_findings());
-        findings.extend(self.bgp_objects.iter().flat_map(bgp_gaps));
+        findings.extend(self.address_objects.iter().flat_map(address_gaps));
+        findings.extend(self.announced_external_ips_finding());
         findings.extend(self.unread_kind_findings());
         findings.extend(self.annotation_findings());
         findings.extend(self.external_ip_finding());
@@ -480,9 +543,10 @@ impl CiliumCluster {
             });
         }
 
+        let is_complete = findings.iter().all(|finding| finding.outcome != Missing);
         Assessment {
             findings,
-            values: self.values(),
+            values: is_complete.then(|| self.values()),
         }
     }
 
@@ -509,6 +573,67 @@ impl CiliumCluster {
             }
         }
         findings
+    }
+
+    fn chaining_mode(&self) -> Option<&str> {
+        let mode = self.setting("cni-chaining-mode")?;
+        ["generic-veth", "aws-cni"].contains(&mode).then_some(mode)
+    }
+
+    /// Reports the features that work in Landbridge, but not behind another CNI.
+    fn chaining_findings(&self) -> Vec<Finding> {
+        let Some(mode) = self.chaining_mode() else {
+            return Vec::new();
+        };
+
+        let mut findings = Vec::new();
+        for (key, values, consequence) in NOT_WITH_CHAINING {
+            if let Some(value) = self.setting(key)
+                && values.contains(&value)
+            {
+                findings.push(Finding {
+                    outcome: Missing,
+                    text: format!("{key}={value} with cni-chaining-mode={mode}: behind another CNI, {consequence}"),
+                });
+            }
+        }
+        findings
+    }
+
+    fn adds_direct_routes(&self) -> bool {
+        self.setting("auto-direct-node-routes") == Some("true")
+    }
+
+    /// Reports a cluster in a mesh that cannot change to tunnels alone.
+    fn direct_routes_finding(&self) -> Option<Finding> {
+        (self.adds_direct_routes() && self.store_service.is_some()).then(|| Finding {
+            outcome: Missing,
+            text: "auto-direct-node-routes=true in a mesh: the cluster would use tunnels, while its Cilium peers use \
+                   native routing"
+                .to_owned(),
+        })
+    }
+
+    /// Reports the services whose `externalIPs` an L2 policy may announce.
+    fn announced_external_ips_finding(&self) -> Option<Finding> {
+        let mut objects = self.address_objects.iter();
+        let policy = objects.find(|object| {
+            kind(object) == Kind::L2Policy.name() && object.data["spec"]["externalIPs"] == true
+        })?;
+
+        let names = list_names(self.services_with_external_ips())?;
+        Some(Finding {
+            outcome: Missing,
+            text: format!(
+                "{}: nodes do not announce the externalIPs of {names}",
+                name(policy)
+            ),
+        })
+    }
+
+    fn services_with_external_ips(&self) -> impl Iterator<Item = &DynamicObject> {
+        let objects = self.annotated.iter();
+        objects.filter(|object| external_cidrs(object).next().is_some())
     }
 
     /// Reports how many policies are fully supported, followed by each unsupported policy field.
@@ -548,11 +673,7 @@ impl CiliumCluster {
     }
 
     fn external_ip_finding(&self) -> Option<Finding> {
-        let services = self
-            .annotated
-            .iter()
-            .filter(|object| external_cidrs(object).next().is_some());
-        let names = list_names(services)?;
+        let names = list_names(self.services_with_external_ips())?;
         let advice = "they work for the addresses in externalIPs.cidrs. Check these values: any tenant could have added an address";
         Some(Finding {
             outcome: Differs,
@@ -612,8 +733,13 @@ impl CiliumCluster {
         if self.setting("ipam") == Some("cluster-pool") {
             set("ipam.mode", json!("cluster-pool"));
         }
-        if let Some(mode @ ("generic-veth" | "aws-cni")) = self.setting("cni-chaining-mode") {
+        if let Some(mode) = self.chaining_mode() {
             set("cni.chainingMode", json!(mode));
+        } else if self.adds_direct_routes() {
+            set("routingMode", json!("tunnel"));
+        }
+        if self.setting("default-lb-service-ipam") == Some("none") {
+            set("loadBalancer.isDefault", json!(false));
         }
         let external: BTreeSet<_> = self.annotated.iter().flat_map(external_cidrs).collect();
         if !external.is_empty() {
@@ -646,9 +772,11 @@ fn policy_gaps(policy: &DynamicObject) -> Vec<Finding> {
         .collect()
 }
 
-/// Returns a line of the migration report for each part of a BGP object that would have no effect.
-fn bgp_gaps(object: &DynamicObject) -> Vec<Finding> {
-    let gaps = bgp::unusable_parts(kind(object), &json!(object));
+/// Returns a line of the migration report for each part of a BGP object, a pool or an L2 policy that
+/// would have no effect.
+fn address_gaps(object: &DynamicObject) -> Vec<Finding> {
+    let mut gaps = bgp::unusable_parts(kind(object), &json!(object));
+    gaps.extend(load_balancer_pool::error_of(kind(object), &json!(object)));
 
     let findings = gaps.into_iter().map(|gap| Finding {
         outcome: Missing,
@@ -692,7 +820,7 @@ mod tests {
                 policy(json!({"ports": [{"port": "80"}]})),
                 policy(json!({"ports": [{"port": "80"}], "listener": {"name": "l"}})),
             ],
-            bgp_objects: vec![object(
+            address_objects: vec![object(
                 "CiliumBGPAdvertisement",
                 json!({}),
                 json!({"advertisements": [{"advertisementType": "PodCIDR"}, {"advertisementType": "CiliumPodIPPool"}]}),
@@ -733,6 +861,9 @@ mod tests {
             findings.len() == expected.len() && findings.iter().zip(expected).all(fits),
             "{findings:#?}"
         );
+        assert_eq!(values, None);
+
+        let values = cluster.values();
         Values::new(std::slice::from_ref(&values))
             .unwrap()
             .check()
@@ -748,6 +879,80 @@ mod tests {
             json!(shown),
             json!([true, "eth0,eth1", "20000-21000", "geneve", ["192.0.2.1/32"]])
         );
+    }
+
+    fn with_settings(config: Value) -> CiliumCluster {
+        CiliumCluster {
+            config: serde_json::from_value(config).unwrap(),
+            ..CiliumCluster::default()
+        }
+    }
+
+    #[test]
+    fn a_feature_that_is_missing_behind_another_cni_gets_no_values() {
+        for (key, values, _) in NOT_WITH_CHAINING {
+            let alone = with_settings(json!({key: values[0]}));
+            assert!(alone.assess().values.is_some(), "{key}");
+
+            for mode in ["generic-veth", "aws-cni"] {
+                let chained = with_settings(json!({key: values[0], "cni-chaining-mode": mode}));
+                assert_eq!(chained.assess().values, None, "{key} with {mode}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_cluster_whose_nodes_added_routes_to_each_other_gets_tunnels() {
+        let mut cluster = with_settings(json!({
+            "routing-mode": "native",
+            "auto-direct-node-routes": "true",
+            "bpf-lb-algorithm": "maglev",
+            "default-lb-service-ipam": "none",
+        }));
+
+        let values = cluster.assess().values.unwrap();
+        assert_eq!(values["routingMode"], "tunnel");
+        assert_eq!(
+            values["loadBalancer"],
+            json!({"algorithm": "maglev", "isDefault": false})
+        );
+        Values::new(&[values]).unwrap();
+
+        cluster.store_service = Some("NodePort".to_owned());
+        assert_eq!(cluster.assess().values, None);
+    }
+
+    #[test]
+    fn pools_and_l2_policies_are_checked() {
+        let object = |kind: &str, spec: Value| -> DynamicObject {
+            let object =
+                json!({"apiVersion": "v1", "kind": kind, "metadata": {"name": "x"}, "spec": spec});
+            serde_json::from_value(object).unwrap()
+        };
+        let pool = |cidr| {
+            object(
+                "CiliumLoadBalancerIPPool",
+                json!({"blocks": [{"cidr": cidr}]}),
+            )
+        };
+        let policy = || object("CiliumL2AnnouncementPolicy", json!({"externalIPs": true}));
+
+        // Each row has an object, the `externalIPs` of a service, and whether the cluster can move.
+        let rows = [
+            (pool("192.0.2.0/24"), json!([]), true),
+            (pool("224.0.0.0/24"), json!([]), false),
+            (policy(), json!([]), true),
+            (policy(), json!(["192.0.2.1"]), false),
+        ];
+        for (address_object, external_ips, can_move) in rows {
+            let cluster = CiliumCluster {
+                address_objects: vec![address_object],
+                annotated: vec![object("Service", json!({"externalIPs": external_ips}))],
+                ..CiliumCluster::default()
+            };
+            let Assessment { findings, values } = cluster.assess();
+            assert_eq!(values.is_some(), can_move, "{findings:?}");
+        }
     }
 
     #[test]
