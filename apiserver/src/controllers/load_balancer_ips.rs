@@ -167,7 +167,7 @@ impl LoadBalancerAssigner {
             let ips = assigned.ips.get(name).cloned().unwrap_or_default();
             let problem = assigned.problems.get(name);
             let status = if pools.serves(load_balancer) {
-                assigned_status(load_balancer, &ips, problem)
+                assigned_status(load_balancer, &ips, problem, &assigned.ips)
             } else {
                 released_status(load_balancer)
             };
@@ -256,6 +256,7 @@ fn assigned_status(
     current: &LoadBalancer,
     ips: &BTreeSet<IpAddr>,
     problem: Option<&String>,
+    all_ips: &LoadBalancerIps,
 ) -> Option<Value> {
     let condition = match problem {
         Some(problem) if ips.is_empty() => AddressCondition {
@@ -279,9 +280,25 @@ fn assigned_status(
     let ingress: Vec<_> = ips.iter().map(|ip| json!({ "ip": ip })).collect();
     let condition = json!({
         "type": AddressCondition::TYPE, "status": status, "reason": reason, "message": condition.message,
-        "lastTransitionTime": rfc3339(SystemTime::now()),
+        "lastTransitionTime": holding_since(current, ips, all_ips).map_or_else(|| rfc3339(SystemTime::now()), str::to_owned),
     });
     Some(json!({ "loadBalancer": { "ingress": ingress }, "conditions": [condition] }))
+}
+
+/// Returns since when a service has had an address, if that still holds with the new `ips`. The time
+/// decides who keeps a shared address, so a service that joins the address of another one starts over.
+fn holding_since<'a>(
+    current: &'a LoadBalancer,
+    ips: &BTreeSet<IpAddr>,
+    all_ips: &LoadBalancerIps,
+) -> Option<&'a str> {
+    let old_ips = &current.assigned | &current.assigned_by_cilium;
+    let is_shared = |address| all_ips.values().filter(|ips| ips.contains(address)).count() > 1;
+
+    if old_ips.is_disjoint(ips) || ips.difference(&old_ips).any(is_shared) {
+        return None;
+    }
+    current.assigned_at.as_deref()
 }
 
 /// Returns the status patch for a service that no longer gets an address from the pool, or `None`

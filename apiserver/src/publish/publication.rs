@@ -39,12 +39,12 @@ use landbridge_objects::control_plane::Allocations;
 use landbridge_objects::gateway::Plan;
 use landbridge_objects::identities::{IdentityAllocator, identity_labels, labels_with};
 use landbridge_objects::label_keys::NAMESPACE_LABEL;
-use landbridge_objects::load_balancer_pool::AddressPools;
 use landbridge_objects::selectors::labels_besides_identities;
 use landbridge_objects::{EndpointSlice, Objects, Pod, PolicyName};
 
 use self::address_owners::AddressOwners;
 use self::affected::affected;
+use self::announcements::Addressing;
 use self::bgp::RoutableServices;
 use self::borders::Borders;
 use self::service_budgets::ServiceBudgets;
@@ -94,7 +94,7 @@ pub struct Publication {
     facts: ClusterFacts,
     objects: Objects,
     allocations: Allocations,
-    address_pools: AddressPools,
+    addressing: Addressing,
     protected: ProtectedRecords,
     identities: IdentityAllocator,
     /// The number at which the next publisher resumes allocating security identities. It is saved
@@ -155,7 +155,7 @@ impl Publication {
             facts,
             objects: Objects::default(),
             allocations: Allocations::default(),
-            address_pools: AddressPools::default(),
+            addressing: Addressing::default(),
             protected: ProtectedRecords::default(),
             saved_cursor: None,
             addresses: AddressOwners::default(),
@@ -240,6 +240,7 @@ impl Publication {
         for (key, value) in &records {
             self.restore_border(key, value);
             self.restore_bgp(key);
+            self.addressing.restore(key, value);
         }
 
         let (is_different, unknown) = self.stored.replace(records.into_iter());
@@ -300,11 +301,8 @@ impl Publication {
         self.pending.compares_all |=
             protected != self.protected || service_cidrs(&objects) != service_cidrs(&self.objects);
 
-        let address_pools = AddressPools::new(&self.facts.cidrs, &objects);
-        self.pending.compares_all |=
-            address_pools != self.address_pools || !announcements::is_same(&objects, &self.objects);
+        self.pending.compares_all |= self.addressing.update(&self.facts.cidrs, &objects);
 
-        self.address_pools = address_pools;
         self.protected = protected;
         self.allocations = allocations;
         let old_objects = std::mem::replace(&mut self.objects, objects);
@@ -636,7 +634,12 @@ impl Publication {
     /// Returns the cluster-wide records that must be written because they are missing or outdated
     /// in the store.
     fn changed_cluster_records(&mut self, now: SystemTime) -> Vec<(String, Vec<u8>)> {
-        let records = cluster_records(&self.facts, &self.objects, self.cilium.exist);
+        let records = cluster_records(
+            &self.facts,
+            &self.objects,
+            self.addressing.pool_cidrs(),
+            self.cilium.exist,
+        );
         let mut changed: Vec<_> = records
             .filter(|(key, value)| self.stored.update(key, value))
             .collect();

@@ -17,7 +17,6 @@ use landbridge_objects::addresses::{ClusterCidrs, Ipam, comma_separated, service
 use landbridge_objects::bgp::BgpSettings;
 use landbridge_objects::control_plane::{Allocations, ReleasedAllocations};
 use landbridge_objects::identities::LabelFilter;
-use landbridge_objects::load_balancer_pool::AddressPools;
 use landbridge_objects::{Node, Objects, Pod};
 
 /// The settings of the cluster and of this apiserver that are not derived from Kubernetes objects.
@@ -230,6 +229,7 @@ fn adapt_to_cni_chaining(record: &mut NodeRecord, node: &Node) {
 pub(super) fn cluster_records(
     facts: &ClusterFacts,
     objects: &Objects,
+    pool_cidrs: Vec<IpPrefix>,
     exports_endpoint_slices: bool,
 ) -> impl Iterator<Item = (String, Vec<u8>)> {
     let Origin {
@@ -260,7 +260,7 @@ pub(super) fn cluster_records(
     };
     let services = ServiceCidrs {
         cidrs: service_cidrs(&facts.cidrs, Some(objects)),
-        load_balancer_pool: AddressPools::new(&facts.cidrs, objects).cidrs().collect(),
+        load_balancer_pool: pool_cidrs,
     };
 
     [

@@ -180,9 +180,9 @@ pub fn complete(declared: &Objects, earlier: &Allocations, cidrs: &ClusterCidrs)
         &pools,
     );
     update_all(&mut objects.services, |name, service| {
-        if let Some(ips) = assignment.ips.get(name) {
-            service.set_load_balancer_ips(ips);
-        }
+        // A manifest may claim an address in its status, so replace that even if nothing is assigned.
+        let ips = assignment.ips.get(name).cloned().unwrap_or_default();
+        service.set_load_balancer_ips(&ips);
     });
     problems.extend(pools.problems(&objects));
     problems.extend(assignment.problems.into_values());

@@ -1,16 +1,78 @@
-//! Decides which load balancer addresses nodes announce with ARP and NDP.
+//! Decides which load balancer addresses nodes may announce, and which nodes use ARP and NDP for them.
 
-use landbridge_kvstore_schema::ExternalAccess;
-use landbridge_objects::load_balancer_pool::Announcers;
-use landbridge_objects::{Kind, Objects, Service};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use landbridge_kvstore_schema::{
+    ExternalAccess, IpPrefix, LandbridgeRecord as _, ObjectName, ServiceCidrs,
+};
+use landbridge_objects::addresses::ClusterCidrs;
+use landbridge_objects::load_balancer_pool::{AddressPools, Announcers, L2Policy};
+use landbridge_objects::{Kind, ObjectMap, Objects, Service};
 
 use super::Publication;
+
+/// The pools and L2 policies in use, and what remains of those that have become unusable.
+#[derive(Default)]
+pub(super) struct Addressing {
+    pub(super) pools: AddressPools,
+    /// The CIDRs of all pools, including those that were published before a pool became unusable.
+    known_cidrs: BTreeSet<IpPrefix>,
+    policies: ObjectMap<ObjectName, L2Policy>,
+    /// Whether this publisher has seen a valid version of every policy at some time. Until then, a
+    /// policy may be missing that an earlier publisher has applied.
+    has_seen_all_policies: bool,
+}
+
+impl Addressing {
+    /// Notes a record that an earlier publisher has written.
+    pub(super) fn restore(&mut self, key: &str, value: &[u8]) {
+        if key == ServiceCidrs::key().to_string()
+            && let Ok(record) = ServiceCidrs::decode(key, value)
+        {
+            self.known_cidrs.extend(record.load_balancer_pool);
+        }
+    }
+
+    /// Follows the cluster's objects. Returns whether the records of any service may be outdated.
+    pub(super) fn update(&mut self, cidrs: &ClusterCidrs, objects: &Objects) -> bool {
+        let pools = AddressPools::new(cidrs, objects);
+        let has_seen_all_policies = self.has_seen_all_policies || !objects.may_lack(Kind::L2Policy);
+        let has_changed = pools != self.pools
+            || objects.l2_policies != self.policies
+            || has_seen_all_policies != self.has_seen_all_policies;
+
+        if !pools.is_incomplete() {
+            self.known_cidrs.clear();
+        }
+        self.known_cidrs.extend(pools.cidrs());
+        self.pools = pools;
+        self.policies = objects.l2_policies.clone();
+        self.has_seen_all_policies = has_seen_all_policies;
+        has_changed
+    }
+
+    pub(super) fn pool_cidrs(&self) -> Vec<IpPrefix> {
+        if self.pools.is_incomplete() {
+            self.known_cidrs.iter().copied().collect()
+        } else {
+            self.pools.cidrs().collect()
+        }
+    }
+
+    /// Whether `address` is in a pool that selects `service`, or in a pool that has become unusable. The
+    /// service's status alone is no proof, because a tenant may be able to write it.
+    pub(super) fn may_announce(&self, service: &Service, address: IpAddr) -> bool {
+        let was_in_pool = || self.known_cidrs.iter().any(|cidr| cidr.contains(address));
+        self.pools.offers(service, address) || (self.pools.may_lack(address) && was_in_pool())
+    }
+}
 
 impl Publication {
     /// Adds to the `external` settings in the record of `service` which nodes announce which addresses.
     /// Nodes only announce addresses that come from this cluster's own pools.
     pub(super) fn add_announcements(&self, service: &Service, external: &mut ExternalAccess) {
-        let pools = &self.address_pools;
+        let pools = &self.addressing.pools;
         let Some(load_balancer) = &service.load_balancer else {
             return;
         };
@@ -19,14 +81,17 @@ impl Publication {
         }
 
         for &address in &load_balancer.assigned {
-            if !external.addresses.contains(&address) || !pools.may_keep(service, address) {
+            if !external.addresses.contains(&address)
+                || !self.addressing.may_announce(service, address)
+            {
                 continue;
             }
 
             let settings = &self.facts.cidrs.load_balancers;
             match Announcers::of(service, address, settings, &self.objects) {
-                Announcers::None => continue,
-                Announcers::All => {}
+                Announcers::None if self.addressing.has_seen_all_policies => continue,
+                // An invalid policy must not make the addresses that it has announced unreachable.
+                Announcers::None | Announcers::All => {}
                 Announcers::Selected(selectors) => external.announcing_nodes = selectors,
             }
             external.announced.insert(address);
@@ -47,10 +112,4 @@ impl Publication {
             policy.name
         ))
     }
-}
-
-/// Whether the policies for announcements are the same in two snapshots.
-pub(super) fn is_same(one: &Objects, other: &Objects) -> bool {
-    one.l2_policies == other.l2_policies
-        && one.may_lack(Kind::L2Policy) == other.may_lack(Kind::L2Policy)
 }

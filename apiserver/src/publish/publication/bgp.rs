@@ -121,7 +121,7 @@ impl Publication {
         let mut routable = RoutableService::default();
         let external = &record.external;
 
-        let pools = &self.address_pools;
+        let pools = &self.addressing.pools;
         if let Some(load_balancer) = &service.load_balancer
             && pools.serves(load_balancer)
             && load_balancer.allows_bgp()
@@ -129,7 +129,7 @@ impl Publication {
             let assigned = load_balancer.assigned.intersection(&external.addresses);
             routable.load_balancer_ips = assigned
                 .copied()
-                .filter(|ip| pools.may_keep(service, *ip))
+                .filter(|ip| self.addressing.may_announce(service, *ip))
                 .collect();
         }
 

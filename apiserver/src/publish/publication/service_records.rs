@@ -218,7 +218,7 @@ impl Publication {
         });
         records
             .problems
-            .extend(backends.problems(&self.facts, &self.address_pools));
+            .extend(backends.problems(&self.facts, &self.addressing.pools));
         records.problems.extend(self.announcement_problem(service));
 
         if let Some((applied_policy, Some(ignored_policy))) = policy {
@@ -239,7 +239,7 @@ impl Publication {
         audience: Audience,
     ) -> Records {
         let mut records = Records::default();
-        let mut local_service = backends.local(&self.facts, &self.address_pools);
+        let mut local_service = backends.local(&self.facts, &self.addressing.pools);
         self.add_announcements(service, &mut local_service.external);
         local_service.external.routable = self.routable(service, &local_service);
         records.landbridge(&LocalService::key(&service.name), &local_service);

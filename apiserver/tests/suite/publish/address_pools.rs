@@ -1,14 +1,21 @@
 //! Cilium's objects for load balancer addresses: which service gets an address, and who announces it.
 
 use std::collections::BTreeMap;
+use std::hash::RandomState;
+use std::time::UNIX_EPOCH;
 
-use landbridge_apiserver::publish::ClusterFacts;
-use landbridge_kvstore_schema::{BalanceAlgorithm, LandbridgeRecord as _, LocalService};
+use landbridge_apiserver::publish::{ClusterFacts, Publication};
+use landbridge_kvstore_client::Write;
+use landbridge_kvstore_schema::{
+    BalanceAlgorithm, LandbridgeRecord as _, LocalService, ServiceCidrs,
+};
 use landbridge_objects::control_plane::{Allocations, complete};
 use landbridge_objects::{ObjectId, Objects};
 use serde_json::{Value, json};
 
 use super::support::{facts, objects, publish};
+
+const SERVICE_KEY: &str = "landbridge/local/services/shop/web";
 
 /// A cluster with the pool `192.0.2.1-192.0.2.9` in its settings, which remembers its allocations.
 struct Cluster {
@@ -54,9 +61,8 @@ impl Cluster {
 
     /// Returns the record of the service `shop/web`, and the problems of the cluster.
     fn publish(&self, declared: &Objects) -> (LocalService, Vec<String>) {
-        let key = "landbridge/local/services/shop/web";
         let (records, problems) = publish(declared, &self.facts);
-        let record = LocalService::decode(key, records[key].as_bytes()).unwrap();
+        let record = LocalService::decode(SERVICE_KEY, records[SERVICE_KEY].as_bytes()).unwrap();
         (record, problems)
     }
 }
@@ -178,7 +184,7 @@ fn a_changed_pool_takes_an_address_away_only_if_it_no_longer_offers_it() {
 }
 
 #[test]
-fn services_keep_their_addresses_while_a_pool_cannot_be_read() {
+fn services_keep_their_addresses_while_a_pool_cannot_be_used() {
     let web = service("shop", "web");
     let mut with_invalid_pool = declare(std::slice::from_ref(&web));
     let mut with_unreadable_file = with_invalid_pool.clone();
@@ -186,11 +192,69 @@ fn services_keep_their_addresses_while_a_pool_cannot_be_read() {
     with_invalid_pool.invalid_objects.insert(id, String::new());
     with_unreadable_file.is_complete = false;
 
-    for damaged in [with_invalid_pool, with_unreadable_file] {
+    let with_typo = declare(&[shop_pool("10.1.100.0/24"), web.clone()]);
+
+    for damaged in [with_invalid_pool, with_unreadable_file, with_typo] {
         let mut cluster = Cluster::new();
         let addresses = cluster.apply(&[shop_pool("198.51.100.0/24"), web.clone()]);
         assert_eq!(cluster.assign(&damaged), addresses);
     }
+}
+
+#[test]
+fn a_new_publisher_announces_only_former_pools_while_a_pool_or_policy_is_invalid() {
+    let former_pools = ServiceCidrs {
+        cidrs: Vec::new(),
+        load_balancer_pool: vec!["198.51.100.0/24".parse().unwrap()],
+    };
+    let stored_key = ServiceCidrs::key().to_string();
+    let stored_value = former_pools.encode();
+
+    for (address, is_announced) in [("198.51.100.7", true), ("203.0.113.7", false)] {
+        let mut declared = declare(&[with_assigned_address(service("shop", "web"), address)]);
+        for kind in ["CiliumLoadBalancerIPPool", "CiliumL2AnnouncementPolicy"] {
+            let id = ObjectId::new(kind, None, "damaged");
+            declared.invalid_objects.insert(id, String::new());
+        }
+
+        let mut publication = Publication::new(Cluster::new().facts, RandomState::new());
+        publication.replace_stored([(stored_key.as_str(), &stored_value[..])].into_iter());
+        publication.set_objects(declared, Allocations::default());
+
+        let mut writes = publication.writes(UNIX_EPOCH).flatten();
+        let record = writes.find_map(|write| match write {
+            Write::Put { key, value } if key == SERVICE_KEY => {
+                LocalService::decode(&key, &value).ok()
+            }
+            _ => None,
+        });
+        assert_eq!(
+            !record.unwrap().external.announced.is_empty(),
+            is_announced,
+            "{address}"
+        );
+    }
+}
+
+#[test]
+fn a_manifest_cannot_claim_an_address_in_its_status() {
+    let forged = with_assigned_address(service("shop", "web"), "192.0.2.7");
+    let forged = with(forged, "loadBalancerIP", "203.0.113.7");
+
+    let (record, _) = Cluster::new().publish(&declare(&[forged]));
+    assert!(record.external.announced.is_empty(), "{record:?}");
+}
+
+/// Gives a service the status that says that Landbridge has assigned `address` to it.
+fn with_assigned_address(mut service: Value, address: &str) -> Value {
+    let condition = json!({
+        "type": "landbridge.io/LoadBalancerAddress",
+        "status": "True",
+        "message": format!("assigned {address}"),
+    });
+    service["status"] =
+        json!({"loadBalancer": {"ingress": [{"ip": address}]}, "conditions": [condition]});
+    service
 }
 
 #[test]

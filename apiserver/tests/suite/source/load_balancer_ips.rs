@@ -210,3 +210,44 @@ async fn another_load_balancer_may_take_a_service_over() {
     cluster.until_address("zoo", "192.0.2.1").await;
     assert_eq!(cluster.address("web"), "198.51.100.1");
 }
+
+fn pool(cidr: &str) -> Value {
+    json!({
+        "apiVersion": "cilium.io/v2", "kind": "CiliumLoadBalancerIPPool", "metadata": {"name": "lan"},
+        "spec": {"blocks": [{"cidr": cidr}], "serviceSelector": {"matchLabels": {"io.kubernetes.service.namespace": "shop"}}},
+    })
+}
+
+#[tokio::test]
+async fn a_service_keeps_its_address_from_cilium_until_the_pool_is_deleted() {
+    let definition =
+        include_str!("../../../../deploy/crds/cilium.io_ciliumloadbalancerippools.yaml");
+    let definition: Value = serde_saphyr::from_str(definition).unwrap();
+    let since = "2026-01-01T00:00:00Z";
+    let mut migrated = service("web", &json!({}));
+    migrated["status"] = json!({
+        "loadBalancer": {"ingress": [{"ip": "198.51.100.7"}]},
+        "conditions": [{"type": "cilium.io/IPAMRequestSatisfied", "status": "True", "lastTransitionTime": since}],
+    });
+    let cluster = Cluster::start([definition, pool("198.51.100.0/24"), migrated]).await;
+
+    let condition = wait_until_async("the service to be adopted", async || {
+        let conditions = cluster.status("web")["conditions"].as_array()?.clone();
+        conditions
+            .into_iter()
+            .find(|condition| condition["type"] == CONDITION)
+    })
+    .await;
+    assert_eq!(condition["message"], "assigned 198.51.100.7");
+    assert_eq!(condition["lastTransitionTime"], since);
+
+    cluster.api.apply(pool("198.51.100.0/99"));
+    cluster.api.apply(service("zoo", &json!({})));
+    cluster.until_address("zoo", "198.51.100.0").await;
+    assert_eq!(cluster.address("web"), "198.51.100.7");
+
+    cluster
+        .api
+        .delete("ciliumloadbalancerippools.cilium.io", "lan");
+    cluster.until_address("web", "192.0.2.1").await;
+}

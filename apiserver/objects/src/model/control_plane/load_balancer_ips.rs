@@ -229,8 +229,9 @@ impl<'a> Assignment<'a> {
 
         for client in &longest_first {
             for address in earlier.get(&client.service.name).into_iter().flatten() {
-                let may_keep =
-                    client.wants(*address) && self.pools.may_keep(client.service, *address);
+                let has_pool =
+                    self.pools.offers(client.service, *address) || self.pools.may_lack(*address);
+                let may_keep = has_pool && client.wants(*address);
                 if may_keep && self.check_available(*client, *address).is_ok() {
                     self.give(*client, *address);
                 }

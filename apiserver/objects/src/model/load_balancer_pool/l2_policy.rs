@@ -11,7 +11,7 @@ use serde_json::Value;
 use super::LoadBalancerPool;
 use crate::model::fields::{FieldError, FieldPath, Warnings, object_name};
 use crate::model::policy::{LabelSelector, parse};
-use crate::model::{Kind, Objects, Service};
+use crate::model::{Objects, Service};
 
 /// A validated `CiliumL2AnnouncementPolicy`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl Announcers {
     /// Returns the nodes that may announce `address`, which `service` has from a pool.
     ///
     /// If no policy selects the service, only an address from the pool in the `settings` is announced.
-    /// The addresses of pool objects need a policy, as in Cilium, unless a policy cannot be read.
+    /// The addresses of pool objects need a policy, as in Cilium.
     pub fn of(
         service: &Service,
         address: IpAddr,
@@ -107,7 +107,7 @@ impl Announcers {
             Self::All
         } else if !selectors.is_empty() {
             Self::Selected(selectors)
-        } else if settings.contains(address) || objects.may_lack(Kind::L2Policy) {
+        } else if settings.contains(address) {
             Self::All
         } else {
             Self::None

@@ -17,7 +17,7 @@ pub struct AddressPools {
     pools: Vec<Pool>,
     /// Whether services without a `loadBalancerClass` get addresses.
     is_default: bool,
-    /// Whether a pool may exist that cannot be read. Services then keep all their addresses.
+    /// Whether a pool may exist that cannot be read or used. Services then keep all their addresses.
     is_incomplete: bool,
     /// For each pool object that is not used as it is written, the reason.
     conflicts: BTreeMap<ObjectName, String>,
@@ -36,7 +36,8 @@ pub(crate) struct Pool {
 
 impl AddressPools {
     /// Collects the pools of a cluster. A pool object that overlaps an older pool assigns no further
-    /// addresses, as in Cilium. An object that overlaps the cluster's pod or service CIDRs is left out.
+    /// addresses, as in Cilium. An object that overlaps the cluster's pod or service CIDRs is left out,
+    /// but its services keep their addresses.
     pub fn new(cidrs: &ClusterCidrs, objects: &Objects) -> Self {
         let settings = &cidrs.load_balancers;
         let mut result = Self {
@@ -87,10 +88,20 @@ impl AddressPools {
         self.pools.iter().any(|pool| pool.contains(address))
     }
 
-    /// Whether `service` may keep `address`, because a pool that selects the service has the address.
-    pub fn may_keep(&self, service: &Service, address: IpAddr) -> bool {
+    /// Whether a pool that selects `service` has `address`.
+    pub fn offers(&self, service: &Service, address: IpAddr) -> bool {
         let mut pools = self.pools.iter();
-        self.is_incomplete || pools.any(|pool| pool.contains(address) && pool.selects(service))
+        pools.any(|pool| pool.contains(address) && pool.selects(service))
+    }
+
+    /// Whether a pool that cannot be read or used may have `address`.
+    pub fn may_lack(&self, address: IpAddr) -> bool {
+        self.is_incomplete && !self.contains(address)
+    }
+
+    /// Whether a pool may exist that cannot be read or used.
+    pub const fn is_incomplete(&self) -> bool {
+        self.is_incomplete
     }
 
     /// Returns CIDRs that cover exactly the addresses of all pools.
@@ -107,16 +118,18 @@ impl AddressPools {
     /// Returns a sentence for each pool object and each announcement policy that is not used as it is
     /// written.
     pub fn problems(&self, objects: &Objects) -> Vec<String> {
-        let mut problems = Vec::new();
-        for (name, conflict) in &self.conflicts {
-            problems.push(format!("{} {name}: {conflict}", Kind::IpPool.name()));
-        }
+        let mut problems: Vec<_> = self.conflicts().collect();
         for (name, policy) in &objects.l2_policies {
             if let Some(problem) = policy.problem(objects) {
                 problems.push(format!("{} {name}: {problem}", Kind::L2Policy.name()));
             }
         }
         problems
+    }
+
+    pub(super) fn conflicts(&self) -> impl Iterator<Item = String> {
+        let conflicts = self.conflicts.iter();
+        conflicts.map(|(name, conflict)| format!("{} {name}: {conflict}", Kind::IpPool.name()))
     }
 
     pub(crate) fn pools(&self) -> &[Pool] {
@@ -131,6 +144,7 @@ impl AddressPools {
                      used; choose other addresses"
                 );
                 self.conflicts.insert(object.name.clone(), conflict);
+                self.is_incomplete = true;
                 return;
             }
         }
