@@ -340,6 +340,13 @@ fn services_share_an_address_from_a_pool_that_a_policy_announces(mesh: &Mesh) {
     }
     assert_eq!(announcer_count(), 1);
 
+    for (port, name) in [(80, "service shop/first"), (81, "service shop/second")] {
+        let target = format!("{SHARED_IP}:{port}");
+        let mut why = mesh.clusterctl(&["why", "b/shop/web-b1", &target]).unwrap();
+        let answer = String::from_utf8(why.output().unwrap().stdout).unwrap();
+        assert!(answer.contains(name), "{answer}");
+    }
+
     select_zone("elsewhere");
     wait_until("the announcement to end", || announcer_count() == 0);
 }

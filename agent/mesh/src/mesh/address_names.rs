@@ -46,10 +46,24 @@ impl Mesh {
             return names;
         }
 
+        // An external address that several services share is named after none of them.
+        let mut external_names: BTreeMap<IpAddr, Option<&NamespacedName>> = BTreeMap::new();
         for (name, service) in &self.records.services {
-            let service_ips = service.addresses.iter().chain(&service.external.addresses);
-            let service_ips = service_ips.filter(|address| unnamed_addresses.contains(address));
-            names.extend(service_ips.map(|address| (*address, AddressName::Service(name.clone()))));
+            for address in &service.addresses {
+                if unnamed_addresses.contains(address) {
+                    names.insert(*address, AddressName::Service(name.clone()));
+                }
+            }
+            for address in service.external.addresses.intersection(&unnamed_addresses) {
+                let entry = external_names.entry(*address);
+                entry.and_modify(|name| *name = None).or_insert(Some(name));
+            }
+        }
+        for (address, name) in external_names {
+            if let Some(name) = name {
+                let entry = names.entry(address);
+                entry.or_insert_with(|| AddressName::Service(name.clone()));
+            }
         }
 
         for address in unnamed_addresses {

@@ -401,7 +401,7 @@ fn services_share_an_address_only_if_they_agree_and_fit_together() {
             Some("the other's namespace"),
         ),
         (smtp(""), on_port_25("TCP"), Some("both have port 25 TCP")),
-        (smtp(""), other_class, Some("loadBalancerClass differs")),
+        (smtp(""), other_class, None),
         (
             local_smtp.clone(),
             imap("shop", ""),

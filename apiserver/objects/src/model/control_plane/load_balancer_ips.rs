@@ -140,7 +140,7 @@ impl Client<'_> {
     }
 
     /// Checks that this service and `other` can have the same address. The error completes the phrase
-    /// "cannot share it, because". The rules are Cilium's, apart from the rule for classes.
+    /// "cannot share it, because". The rules are Cilium's.
     fn check_sharing(&self, other: &Self) -> Result<(), String> {
         let own_service = self.service;
         let other_service = other.service;
@@ -168,10 +168,6 @@ impl Client<'_> {
         });
         if let Some(port) = common_port {
             return Err(format!("both have port {} {}", port.port, port.protocol));
-        }
-
-        if self.load_balancer.class != other.load_balancer.class {
-            return Err("their loadBalancerClass differs".to_owned());
         }
 
         // One node receives the traffic for both services, so it needs a backend of both.

@@ -141,6 +141,7 @@ impl Mesh {
             AddressName::Service(name) => Some(name),
             _ => None,
         });
+        let name = name.or_else(|| self.sharing_service(service.settings.service, address.into()));
         let frontend = format!("{} {}", IpAddr::from(address), port_text(protocol, port));
         let title = name.as_ref().map_or_else(
             || frontend.clone(),
@@ -189,6 +190,16 @@ impl Mesh {
             steps.push(Step::passed(StepKind::Service, text));
         }
         (steps, targets.collect())
+    }
+
+    /// Returns the service with this `id` in the BPF maps, if it has the external `address`. Several
+    /// services may share that address.
+    fn sharing_service(&self, id: u32, address: IpAddr) -> Option<NamespacedName> {
+        let mut ids = self.caches.services_in_maps.ids().iter();
+        let (name, _) = ids.find(|(_, known_id)| **known_id == id)?;
+
+        let addresses = &self.records.services.get(name)?.external.addresses;
+        addresses.contains(&address).then(|| name.clone())
     }
 
     /// Resolves a service name to its backends, after checking that the service has the requested

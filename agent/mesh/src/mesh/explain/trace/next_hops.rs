@@ -151,8 +151,13 @@ impl Mesh {
             Destination::Service { service, .. } => self.records.services.get_key_value(service)?,
             Destination::Address(address) | Destination::Host(_, address) => {
                 self.records.services.iter().find(|(_, service)| {
+                    // Services can share an external address.
+                    let mut ports = service.ports.iter();
+                    let has_port =
+                        question.port == 0 || ports.any(|port| port.port.get() == question.port);
+
                     service.addresses.contains(address)
-                        || service.external.addresses.contains(address)
+                        || (has_port && service.external.addresses.contains(address))
                 })?
             }
             Destination::Pod { .. } | Destination::Node(_) => return None,
