@@ -7,19 +7,18 @@
 
 mod ip_pool;
 mod l2_policy;
+mod migration;
 mod pools;
 
 use std::net::IpAddr;
 
 use landbridge_kvstore_schema::AddressRange;
-use serde_json::Value;
 
 pub use self::ip_pool::IpPool;
 pub use self::l2_policy::{Announcers, L2Policy};
+pub use self::migration::migration_problems;
 pub use self::pools::AddressPools;
 pub(crate) use self::pools::Pool;
-use super::Kind;
-use super::fields::{FieldError, Warnings};
 
 /// The values of `spec.loadBalancerClass` for an address from the pool that is announced only with
 /// ARP and NDP. The second value is Cilium's.
@@ -40,15 +39,5 @@ pub struct LoadBalancerPool {
 impl LoadBalancerPool {
     fn contains(&self, address: IpAddr) -> bool {
         self.ranges.iter().any(|range| range.contains(address))
-    }
-}
-
-/// Returns the error that a pool or an L2 policy would cause. Objects of other kinds cause none.
-pub fn error_of(kind: &str, object: &Value) -> Option<FieldError> {
-    let mut warnings = Warnings::new();
-    match Kind::named(kind)? {
-        Kind::IpPool => IpPool::from_kubernetes(object, &mut warnings).err(),
-        Kind::L2Policy => L2Policy::from_kubernetes(object, &mut warnings).err(),
-        _ => None,
     }
 }

@@ -178,6 +178,11 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
     let bgp_kinds = bgp::KINDS.into_iter().map(|(kind, _)| kind);
     for kind in bgp_kinds.chain([Kind::IpPool, Kind::L2Policy]) {
         let objects = list(client, kind.api_version(), kind.name(), Content::Full).await?;
+        if objects.is_empty() {
+            let outdated =
+                list(client, "cilium.io/v2alpha1", kind.name(), Content::Metadata).await?;
+            cluster.outdated_objects.extend(outdated);
+        }
         cluster.address_objects.extend(objects);
     }
     for resource in UNREAD_KINDS {

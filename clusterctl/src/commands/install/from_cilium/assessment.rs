@@ -80,7 +80,7 @@ struct SettingRule {
     text: &'static str,
 }
 
-const SETTINGS: [SettingRule; 34] = [
+const SETTINGS: [SettingRule; 40] = [
     SettingRule {
         key: "enable-hubble",
         values: &["true"],
@@ -257,6 +257,42 @@ const SETTINGS: [SettingRule; 34] = [
         text: "external clients cannot rely on reaching cluster IPs",
     },
     SettingRule {
+        key: "bpf-lb-source-range-all-types",
+        values: &["true"],
+        outcome: Missing,
+        text: "source ranges do not restrict node ports and cluster IPs",
+    },
+    SettingRule {
+        key: "enable-non-default-deny-policies",
+        values: &["false"],
+        outcome: Missing,
+        text: "enableDefaultDeny in a policy always applies",
+    },
+    SettingRule {
+        key: "enable-masquerade-to-route-source",
+        values: &["true"],
+        outcome: Missing,
+        text: "egress traffic uses the IP of its interface, not the source of its route",
+    },
+    SettingRule {
+        key: "enable-nat46x64-gateway",
+        values: &["true"],
+        outcome: Missing,
+        text: "there is no translation between IPv4 and IPv6",
+    },
+    SettingRule {
+        key: "gateway-api-hostnetwork-enabled",
+        values: &["true"],
+        outcome: Missing,
+        text: "Gateways do not listen on the IPs of nodes",
+    },
+    SettingRule {
+        key: "enable-gateway-api-proxy-protocol",
+        values: &["true"],
+        outcome: Missing,
+        text: "Gateways do not read the PROXY protocol",
+    },
+    SettingRule {
         key: "enable-ip-masq-agent",
         values: &["true"],
         outcome: Missing,
@@ -407,6 +443,8 @@ pub(super) struct CiliumCluster {
     pub(super) policies: Vec<DynamicObject>,
     /// The objects for BGP, the pools of load balancer addresses, and the L2 policies.
     pub(super) address_objects: Vec<DynamicObject>,
+    /// The pools and BGP objects that the cluster serves only in an older version than Landbridge reads.
+    pub(super) outdated_objects: Vec<DynamicObject>,
     /// The cluster's objects of the resource kinds that Landbridge ignores ([`UNREAD_KINDS`]).
     pub(super) others: Vec<DynamicObject>,
     /// The objects that may carry Cilium annotations. Services are read in full, and for other
@@ -529,7 +567,9 @@ impl CiliumCluster {
         findings.extend(self.chaining_findings());
         findings.extend(self.direct_routes_finding());
         findings.extend(self.policy_findings());
-        findings.extend(self.address_objects.iter().flat_map(address_gaps));
+        findings.extend(self.address_objects.iter().flat_map(bgp_gaps));
+        findings.extend(self.pool_findings());
+        findings.extend(self.outdated_objects_finding());
         findings.extend(self.announced_external_ips_finding());
         findings.extend(self.unread_kind_findings());
         findings.extend(self.annotation_findings());
@@ -611,6 +651,39 @@ impl CiliumCluster {
             text: "auto-direct-node-routes=true in a mesh: the cluster would use tunnels, while its Cilium peers use \
                    native routing"
                 .to_owned(),
+        })
+    }
+
+    /// Reports unusable pools and L2 policies, and the load balancer addresses that would be lost.
+    fn pool_findings(&self) -> Vec<Finding> {
+        let pod_cidrs = ["cluster-pool-ipv4-cidr", "cluster-pool-ipv6-cidr"]
+            .into_iter()
+            .filter_map(|key| self.setting(key))
+            .flat_map(|list| list.split([' ', ',']))
+            .filter_map(|cidr| cidr.parse().ok());
+
+        let services = self
+            .annotated
+            .iter()
+            .filter(|object| kind(object) == "Service");
+        let objects = self.address_objects.iter().chain(services);
+        let manifests: Vec<_> = objects.map(|object| json!(object)).collect();
+
+        let problems = load_balancer_pool::migration_problems(&manifests, pod_cidrs.collect());
+        let findings = problems.into_iter().map(|text| Finding {
+            outcome: Missing,
+            text,
+        });
+        findings.collect()
+    }
+
+    fn outdated_objects_finding(&self) -> Option<Finding> {
+        let names = list_names(self.outdated_objects.iter())?;
+        Some(Finding {
+            outcome: Missing,
+            text: format!(
+                "{names}: not read, because the CRD lacks the version v2; upgrade Cilium first"
+            ),
         })
     }
 
@@ -772,11 +845,9 @@ fn policy_gaps(policy: &DynamicObject) -> Vec<Finding> {
         .collect()
 }
 
-/// Returns a line of the migration report for each part of a BGP object, a pool or an L2 policy that
-/// would have no effect.
-fn address_gaps(object: &DynamicObject) -> Vec<Finding> {
-    let mut gaps = bgp::unusable_parts(kind(object), &json!(object));
-    gaps.extend(load_balancer_pool::error_of(kind(object), &json!(object)));
+/// Returns a line of the migration report for each part of a BGP object that would have no effect.
+fn bgp_gaps(object: &DynamicObject) -> Vec<Finding> {
+    let gaps = bgp::unusable_parts(kind(object), &json!(object));
 
     let findings = gaps.into_iter().map(|gap| Finding {
         outcome: Missing,
@@ -825,6 +896,7 @@ mod tests {
                 json!({}),
                 json!({"advertisements": [{"advertisementType": "PodCIDR"}, {"advertisementType": "CiliumPodIPPool"}]}),
             )],
+            outdated_objects: Vec::new(),
             others: vec![object("CiliumEgressGatewayPolicy", json!({}), json!({}))],
             annotated: vec![object(
                 "Service",
