@@ -4,6 +4,7 @@
 #[path = "../suite/external_etcd/certificates.rs"]
 mod certificates;
 mod chaining;
+mod cilium_addresses;
 mod conformance;
 mod distributions;
 mod helm;
@@ -179,6 +180,13 @@ mod full {
                 chaining::policies_and_services_work(cluster);
             });
         }
+    }
+
+    #[test]
+    fn ciliums_values_and_address_objects_work_unchanged() {
+        with_helm("addresses", 2, PodNetwork::None, |lab, cluster| {
+            cilium_addresses::work_unchanged(lab, cluster);
+        });
     }
 
     #[test]
