@@ -84,9 +84,9 @@ pub use names::{LocalEndpoint, LocalNode};
 pub use node_table::{EntryChange, Named, NodeTable};
 pub use packing::pack;
 pub use policy::{
-    Allowed, HttpMatcher, NameSelector, NearestRule, PolicyExplanation, PolicyLookup, PolicyMatch,
-    PolicyName, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget, RuleList,
-    TrustDomain,
+    Allowed, DecidingRule, HttpMatcher, NameSelector, NearestRule, PolicyExplanation, PolicyLookup,
+    PolicyMatch, PolicyName, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget,
+    RuleList, TrustDomain,
 };
 pub use prefilter::Prefilter;
 pub use problem::{ApplyError, Problem};

@@ -10,6 +10,8 @@
 //!
 //! - If no policy selects a pod in a direction, all traffic in that direction is allowed.
 //!   Otherwise, traffic is allowed only if a rule allows it and no rule denies it.
+//! - The rules of a `ClusterNetworkPolicy` are evaluated in order, before or after all others
+//!   (`tiers`). They isolate no pod.
 //! - Pods with the same rules share a rule set, even across directions.
 //! - A pod whose labels are unknown gets empty rule sets, which allow nothing, because any policy
 //!   may select it. The same applies if a policy that may select the pod cannot be decoded
@@ -54,6 +56,7 @@ mod rule_sets;
 mod selector;
 mod selector_cache;
 mod subject;
+mod tiers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -61,18 +64,19 @@ use std::ptr;
 use std::sync::Arc;
 
 use landbridge_bpf_maps::{
-    Address, Endpoint, KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity,
+    Address, Direction, Endpoint, KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict,
+    identity,
 };
 use landbridge_kvstore_schema::{
     Alias, ClusterId, ClusterName, DnsPattern, Labels, LocalPod, NamedPort, NamespacedName,
-    NumericIdentity, Policy, RecordError, Selector,
+    NumericIdentity, Policy, RecordError, Selector, Tier,
 };
 
 use crate::nodes::topology::Topology;
 use crate::records::{IpOwner, Records, own_record};
 use crate::{FullMap, LocalNode, MapContents, MapLimits, Problem};
 
-pub use explanation::{PolicyExplanation, PolicyLookup, PolicyMatch};
+pub use explanation::{DecidingRule, PolicyExplanation, PolicyLookup, PolicyMatch};
 pub(crate) use hosts::HOST;
 pub(crate) use identity_updates::EditedRules;
 pub(crate) use landbridge_kvstore_schema::NAMESPACE_LABEL;
@@ -183,6 +187,8 @@ struct ResolvedPolicy {
     ingress_default_allow: bool,
     /// Whether egress traffic that no rule denies is allowed. See [`Policy::egress_default_allow`].
     egress_default_allow: bool,
+    /// The tier of a `ClusterNetworkPolicy`. It is `None` for other policies, and after merging.
+    tier: Option<Tier>,
 }
 
 /// A set of IP families.
@@ -994,6 +1000,13 @@ impl Subject {
 }
 
 impl ResolvedPolicy {
+    const fn rules_for(&self, direction: Direction) -> Option<&Arc<RuleSet>> {
+        match direction {
+            Direction::Ingress => self.ingress.as_ref(),
+            Direction::Egress => self.egress.as_ref(),
+        }
+    }
+
     fn rule_sets(&self) -> impl Iterator<Item = &RuleSet> {
         self.ingress
             .as_deref()

@@ -32,6 +32,7 @@ mod preview;
 mod proxied_services;
 mod record_order;
 mod services;
+mod tiers;
 mod trace;
 mod traffic;
 mod trust;

@@ -118,6 +118,7 @@ pub use node_config::{MAX_UPLINKS, NodeConfig, Uplink};
 pub use owner::Owner;
 pub use policy::{
     BlockEntry, BlockKey, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict,
+    RankedAction, RankedRule, RuleMatches,
 };
 pub use proxy::{
     GATEWAY_ADDRESSES_LEN, NAMED_ADDRESSES_LEN, NameEntry, NameKey, PROXY_BUDGETS_LEN, Proxy,

@@ -236,7 +236,7 @@ impl KeyForms {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum PolicyVerdict {
     Allow = 1,
-    /// Denies the packet, even if other rules allow it.
+    /// Denies the packet, even if other rules allow it, except for those of the Admin tier.
     Deny = 2,
 }
 
@@ -248,8 +248,8 @@ pub struct PolicyEntry {
     /// ([`PolicyEntry::PROXY`]) or requires mTLS ([`PolicyEntry::AUTHENTICATION`]). The bits of all
     /// rules that match a packet are combined.
     pub verdict: u8,
-    /// Reserved for later use, always 0.
-    pub reserved: [u8; 3],
+    /// The first rule with this key in each tier of `ClusterNetworkPolicy`, as in [`RuleMatches`].
+    pub tiers: [u8; 3],
 }
 
 impl PolicyEntry {
@@ -259,4 +259,129 @@ impl PolicyEntry {
     /// Requires mTLS between the client's proxy and the server's proxy. By itself, this flag neither
     /// allows nor denies a connection.
     pub const AUTHENTICATION: u8 = 8;
+}
+
+/// What a rule of a `ClusterNetworkPolicy` does with the packets that it matches.
+#[repr(u8)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RankedAction {
+    Accept = 1,
+    Deny = 2,
+    /// Leaves the decision to the next tier.
+    Pass = 3,
+}
+
+/// The first matching rule in one tier of `ClusterNetworkPolicy`, in 12 bits: the rule's rank, and
+/// below it the rule's action. An earlier rule has a greater value, and 0 means that none matches.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RankedRule(u32);
+
+impl RankedRule {
+    pub const NONE: Self = Self(0);
+    /// The number of different ranks in one tier of a rule set.
+    pub const RANKS: u32 = 1 << 10;
+
+    const BITS: u32 = 12;
+    const ACTION_BITS: u32 = 2;
+
+    /// Returns the rule with the given rank, where 0 is evaluated first. Returns `None` unless the
+    /// rank is below [`Self::RANKS`].
+    #[must_use]
+    pub const fn new(rank: u32, action: RankedAction) -> Option<Self> {
+        if rank >= Self::RANKS {
+            return None;
+        }
+
+        let precedence = Self::RANKS - 1 - rank;
+        Some(Self(precedence << Self::ACTION_BITS | action as u32))
+    }
+
+    #[must_use]
+    pub const fn rank(self) -> u32 {
+        Self::RANKS - 1 - (self.0 >> Self::ACTION_BITS)
+    }
+
+    /// Whether a rule matches, and has this action.
+    #[inline]
+    #[must_use]
+    pub const fn has_action(self, action: RankedAction) -> bool {
+        self.0 & ((1 << Self::ACTION_BITS) - 1) == action as u32
+    }
+}
+
+/// The content of one or more [`PolicyEntry`] values, as one number that fits into a register.
+///
+/// | bits | content |
+/// |---|---|
+/// | 0 to 7 | [`PolicyEntry::verdict`] |
+/// | 8 to 19 | the [`RankedRule`] of the Baseline tier |
+/// | 20 to 31 | the [`RankedRule`] of the Admin tier |
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RuleMatches(pub u32);
+
+impl RuleMatches {
+    /// No rule matches.
+    pub const NONE: Self = Self(0);
+
+    const BASELINE_SHIFT: u32 = u8::BITS;
+    const ADMIN_SHIFT: u32 = Self::BASELINE_SHIFT + RankedRule::BITS;
+
+    #[inline]
+    #[must_use]
+    pub const fn new(verdict: u8, admin: RankedRule, baseline: RankedRule) -> Self {
+        Self(verdict as u32 | admin.0 << Self::ADMIN_SHIFT | baseline.0 << Self::BASELINE_SHIFT)
+    }
+
+    /// Returns the combined [`PolicyEntry::verdict`] bits of the rules that belong to no tier.
+    #[inline]
+    #[must_use]
+    pub const fn verdict(self) -> u8 {
+        self.0.to_le_bytes()[0]
+    }
+
+    #[inline]
+    #[must_use]
+    pub const fn admin(self) -> RankedRule {
+        RankedRule(self.0 >> Self::ADMIN_SHIFT)
+    }
+
+    #[inline]
+    #[must_use]
+    pub const fn baseline(self) -> RankedRule {
+        RankedRule(self.0 >> Self::BASELINE_SHIFT & ((1 << RankedRule::BITS) - 1))
+    }
+
+    /// Whether a rule of a `ClusterNetworkPolicy` matches.
+    #[inline]
+    #[must_use]
+    pub const fn has_tiers(self) -> bool {
+        self.0 >> Self::BASELINE_SHIFT != 0
+    }
+
+    /// Returns the verdict bits of both values, and the earlier rule of each tier.
+    #[inline]
+    #[must_use]
+    pub fn union(self, other: Self) -> Self {
+        Self::new(
+            self.verdict() | other.verdict(),
+            self.admin().max(other.admin()),
+            self.baseline().max(other.baseline()),
+        )
+    }
+}
+
+impl From<PolicyEntry> for RuleMatches {
+    #[inline]
+    fn from(entry: PolicyEntry) -> Self {
+        let [low, middle, high] = entry.tiers;
+        Self(u32::from_le_bytes([entry.verdict, low, middle, high]))
+    }
+}
+
+impl From<RuleMatches> for PolicyEntry {
+    #[inline]
+    fn from(matches: RuleMatches) -> Self {
+        let [verdict, tiers @ ..] = matches.0.to_le_bytes();
+        Self { verdict, tiers }
+    }
 }

@@ -8,10 +8,13 @@
 //! If the set has CIDR rules, the lookups are repeated with the identity that `IP_BLOCKS` assigns to
 //! the peer's address. If the set denies pods by label, they are also repeated for a peer whose
 //! labels are unknown, because those labels might be denied.
+//!
+//! The rules of `ClusterNetworkPolicy` objects share these entries, so they need no lookups of their
+//! own. See [`apply_tiers`].
 
 use landbridge_bpf_maps::{
     BlockEntry, Direction, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict,
-    Proxy, identity,
+    Proxy, RankedAction, RankedRule, RuleMatches, identity,
 };
 
 use crate::identity::{Ipcache, cluster_of, is_allocated};
@@ -19,8 +22,14 @@ use crate::packet::Flow;
 
 /// Access to the policy rules in the `POLICY` map.
 pub trait Rules {
-    /// Returns the [`PolicyVerdict`] of the rule with exactly this key, or 0.
-    fn verdict(&self, key: &PolicyKey) -> u8;
+    /// Returns the entry with exactly this key, or [`RuleMatches::NONE`].
+    fn verdict(&self, key: &PolicyKey) -> RuleMatches;
+
+    /// Adds the result of a lookup to the `earlier` results. See [`RuleMatches::union`].
+    #[inline(always)]
+    fn union(&self, earlier: RuleMatches, found: RuleMatches) -> RuleMatches {
+        earlier.union(found)
+    }
 
     /// Returns 0. The BPF implementation hides the value from the verifier, which then checks the
     /// subsequent code once instead of once per combination of lookup results.
@@ -29,12 +38,12 @@ pub trait Rules {
         0
     }
 
-    /// Looks up the verdict for a policy key. Returns 0 without a lookup if the policy set has no rule
-    /// of this `form`, that is, with this combination of peer and port wildcards.
+    /// Returns the entry for a policy key. The lookup is skipped if the policy set has no rule of
+    /// this `form`, that is, with this combination of peer and port wildcards.
     #[inline(always)]
-    fn form_verdict(&self, key: &PolicyKey, form: KeyForms, unused_forms: KeyForms) -> u8 {
+    fn form_verdict(&self, key: &PolicyKey, form: KeyForms, unused_forms: KeyForms) -> RuleMatches {
         if unused_forms.has(form) {
-            0
+            RuleMatches::NONE
         } else {
             self.verdict(key)
         }
@@ -42,14 +51,14 @@ pub trait Rules {
 
     /// Returns the verdict of the policy rule for one port range. See [`range_verdict`].
     #[inline(always)]
-    fn range_verdict(&self, key: &PolicyKey, bits: u8) -> u8 {
+    fn range_verdict(&self, key: &PolicyKey, bits: u8) -> RuleMatches {
         range_verdict(self, key, bits)
     }
 
     /// Combines the verdicts of the matching port range rules that select their peer in the way
     /// given by `kind`, a [`PeerKind`] such as by identity or by cluster.
     #[inline(always)]
-    fn range_verdicts(&self, query: &PolicyQuery, kind: u8) -> u8 {
+    fn range_verdicts(&self, query: &PolicyQuery, kind: u8) -> RuleMatches {
         range_verdicts(self, query, kind)
     }
 
@@ -65,10 +74,11 @@ pub trait Rules {
         })
     }
 
-    /// Combines the verdicts of the matching policy rules that have no port range.
+    /// Combines the verdicts of the matching policy rules that have no port range, for one
+    /// [`PeerKind`]. See [`verdicts`].
     #[inline(always)]
-    fn verdicts(&self, query: &PolicyQuery) -> u8 {
-        verdicts(self, query)
+    fn verdicts(&self, query: &PolicyQuery, kind: u8) -> RuleMatches {
+        verdicts(self, query, kind)
     }
 }
 
@@ -151,7 +161,8 @@ pub fn decide<R: Rules + ?Sized>(
     Decision::of(matching(rules, query, block))
 }
 
-/// Returns the combined [`PolicyEntry::verdict`] bits of all policy rules that match a query.
+/// Returns the combined [`PolicyEntry::verdict`] bits of all policy rules that match a query, after
+/// [applying the tiers](apply_tiers).
 ///
 /// Rules are looked up for the peer's own identity and, where needed, for the identities that stand
 /// for its cluster's unknown pods and for its CIDR. Each lookup overwrites `query.peer`. `block`
@@ -171,16 +182,16 @@ pub fn matching<R: Rules + ?Sized>(
         query.peer.min(identity::FIRST_LOCAL)
     };
     query.peer = peer;
-    let mut verdict_bits = all_verdicts(rules, query);
+    let mut matches = all_verdicts(rules, query);
 
     // A pod whose labels are not known yet might match a deny rule, so also apply the rules for
     // unknown pods of its cluster.
     if !query.unused_forms.has(KeyForms::UNKNOWN_PODS)
         && is_allocated(peer)
-        && rules.verdict(&PolicyKey::known(peer)) == 0
+        && rules.verdict(&PolicyKey::known(peer)) == RuleMatches::NONE
     {
         query.peer = identity::FIRST_UNKNOWN_POD + cluster_of(peer, query.shift);
-        verdict_bits |= all_verdicts(rules, query);
+        matches = rules.union(matches, all_verdicts(rules, query));
     }
 
     // Apply the rules that select the peer by CIDR. They are stored under identities assigned to
@@ -192,9 +203,40 @@ pub fn matching<R: Rules + ?Sized>(
         } else {
             mesh
         };
-        verdict_bits |= all_verdicts(rules, query);
+        matches = rules.union(matches, all_verdicts(rules, query));
     }
-    verdict_bits
+    apply_tiers(matches)
+}
+
+/// Returns the [`PolicyEntry::verdict`] bits that result from the rules of all tiers.
+///
+/// The first matching rule of the Admin tier decides, unless it passes. Then the rules without a
+/// tier decide, and if none of them matches, the Baseline tier (Network Policy API v0.3.1,
+/// `ClusterNetworkPolicySpec`). The agent leaves the Baseline tier out for a pod that a policy
+/// isolates. For other pods, it ends that tier with a rule that accepts everything.
+///
+/// An accepted connection still needs mTLS if a rule requires it, because the other end expects
+/// that. It also still takes the proxy, which then allows all requests and sees DNS responses.
+#[inline(always)]
+#[must_use]
+pub fn apply_tiers(matches: RuleMatches) -> u8 {
+    let verdict = matches.verdict();
+    if matches.admin().has_action(RankedAction::Deny) {
+        return verdict | DENY;
+    }
+    if matches.admin().has_action(RankedAction::Accept) {
+        return verdict & !DENY | ALLOW;
+    }
+    if matches.baseline() == RankedRule::NONE {
+        return verdict;
+    }
+
+    let has_allow_rule = verdict & (ALLOW | PolicyEntry::PROXY) != 0;
+    if matches.baseline().has_action(RankedAction::Deny) && !has_allow_rule {
+        verdict | DENY
+    } else {
+        verdict | ALLOW
+    }
 }
 
 impl Decision {
@@ -259,64 +301,75 @@ pub const fn lacks_authentication(
 /// Combines the verdicts of all policy rules that match the query's peer identity, protocol and
 /// port.
 #[inline(always)]
-fn all_verdicts<R: Rules + ?Sized>(rules: &R, query: &PolicyQuery) -> u8 {
+fn all_verdicts<R: Rules + ?Sized>(rules: &R, query: &PolicyQuery) -> RuleMatches {
     if query.set == PolicySet::NOT_ENFORCED {
-        return ALLOW;
+        return RuleMatches(ALLOW.into());
     }
-    let mut verdict_bits = rules.verdicts(query);
+
+    let mut matches = rules.verdicts(query, IDENTITY);
+    let mut kind = IDENTITY + 1;
+    while kind <= ANY {
+        matches = rules.union(matches, rules.verdicts(query, kind));
+        kind += 1;
+    }
+
     if query.port_prefixes != 0 {
         let mut kind = IDENTITY;
         while kind <= ANY {
-            verdict_bits |= rules.range_verdicts(query, kind);
+            matches = rules.union(matches, rules.range_verdicts(query, kind));
             kind += 1;
         }
     }
-    verdict_bits
+    matches
 }
 
-/// Combines the verdicts of the rules that match, except those with a port range.
+/// Combines the verdicts of the matching rules without a port range that select their peer in one
+/// way: by identity, by cluster, as the whole mesh or as anyone. `kind` is that [`PeerKind`].
+///
+/// This function ends the longest call chain of the BPF programs, so it must not call
+/// [`Rules::union`], which needs a stack frame of its own there.
 #[inline(always)]
-pub fn verdicts<R: Rules + ?Sized>(rules: &R, query: &PolicyQuery) -> u8 {
+pub fn verdicts<R: Rules + ?Sized>(rules: &R, query: &PolicyQuery, kind: u8) -> RuleMatches {
+    let Some(mut key) = query.key(kind) else {
+        return RuleMatches::NONE;
+    };
     let unused_forms = query.unused_forms;
-    let mut verdict_bits = 0;
-    let mut kind = IDENTITY;
-    while kind <= ANY {
-        if let Some(mut key) = query.key(kind) {
-            verdict_bits |= rules.form_verdict(&key, KeyForms::of_port(kind), unused_forms);
-            key.port = [0, 0];
-            key.port_prefix_len = 0;
-            verdict_bits |= rules.form_verdict(&key, KeyForms::of_protocol(kind), unused_forms);
-            key.protocol = 0;
-            verdict_bits |= rules.form_verdict(&key, KeyForms::of_all(kind), unused_forms);
-        }
-        kind += 1;
-    }
-    verdict_bits
+
+    let one_port = rules.form_verdict(&key, KeyForms::of_port(kind), unused_forms);
+
+    key.port = [0, 0];
+    key.port_prefix_len = 0;
+    let all_ports = rules.form_verdict(&key, KeyForms::of_protocol(kind), unused_forms);
+
+    key.protocol = 0;
+    let all_protocols = rules.form_verdict(&key, KeyForms::of_all(kind), unused_forms);
+
+    one_port.union(all_ports).union(all_protocols)
 }
 
 /// Combines the verdicts of the matching port range rules that select their peer in one way: by
 /// identity, by cluster, as the whole mesh or as anyone. `kind` is that [`PeerKind`].
 #[inline(always)]
-pub fn range_verdicts<R: Rules + ?Sized>(rules: &R, query: &PolicyQuery, kind: u8) -> u8 {
+pub fn range_verdicts<R: Rules + ?Sized>(rules: &R, query: &PolicyQuery, kind: u8) -> RuleMatches {
     let Some(key) = query.key(kind) else {
-        return 0;
+        return RuleMatches::NONE;
     };
     let prefixes = query.port_prefixes;
-    let mut verdict_bits = rules.opaque_zero();
+    let mut matches = RuleMatches(rules.opaque_zero().into());
     let mut bits = 1;
     while bits < PolicyKey::ONE_PORT {
         if prefixes & (1 << bits) != 0 {
-            verdict_bits |= rules.range_verdict(&key, bits);
+            matches = rules.union(matches, rules.range_verdict(&key, bits));
         }
         bits += 1;
     }
-    verdict_bits
+    matches
 }
 
 /// Returns the verdict of the rule for the port range that shares its first `bits` bits (1 to 15)
 /// with the port in `key`.
 #[inline(always)]
-pub fn range_verdict<R: Rules + ?Sized>(rules: &R, key: &PolicyKey, bits: u8) -> u8 {
+pub fn range_verdict<R: Rules + ?Sized>(rules: &R, key: &PolicyKey, bits: u8) -> RuleMatches {
     let port = u16::from_be_bytes(key.port) & !u16::MAX.wrapping_shr(bits.into());
     rules.verdict(&PolicyKey {
         port: port.to_be_bytes(),
@@ -329,8 +382,9 @@ const IDENTITY: u8 = PeerKind::Identity as u8;
 const CLUSTER: u8 = PeerKind::Cluster as u8;
 const ANY: u8 = PeerKind::Any as u8;
 const ALLOW: u8 = PolicyVerdict::Allow as u8;
+const DENY: u8 = PolicyVerdict::Deny as u8;
 // Verdicts are combined with a bitwise OR, so allow and deny must use different bits.
-const _: () = assert!(ALLOW.is_power_of_two() && PolicyVerdict::Deny as u8 & ALLOW == 0);
+const _: () = assert!(ALLOW.is_power_of_two() && DENY & ALLOW == 0);
 
 #[cfg(test)]
 mod tests {
@@ -484,6 +538,41 @@ mod tests {
         let decide = |set: PolicySet| ask(&tables, set.0, identity::WORLD, 0, 6, 80);
         assert_eq!(decide(PolicySet::NOT_ENFORCED), Decision::Allow);
         assert_eq!(decide(PolicySet(7)), Decision::NoMatch);
+    }
+
+    #[test]
+    fn tiers_decide_in_order() {
+        use RankedAction::{Accept, Deny, Pass};
+        const PROXY: u8 = PolicyEntry::PROXY;
+        const MTLS: u8 = PolicyEntry::AUTHENTICATION;
+
+        let cases = [
+            (Some(Deny), ALLOW, Some(Accept), ALLOW | DENY),
+            (Some(Accept), 0, Some(Deny), ALLOW),
+            (Some(Accept), DENY, None, ALLOW),
+            (Some(Accept), PROXY | MTLS, None, ALLOW | PROXY | MTLS),
+            (Some(Pass), 0, None, 0),
+            (Some(Pass), PROXY, None, PROXY),
+            (Some(Pass), 0, Some(Deny), DENY),
+            (None, MTLS, Some(Deny), DENY | MTLS),
+            (None, ALLOW, Some(Deny), ALLOW),
+            (None, PROXY, Some(Deny), ALLOW | PROXY),
+            (None, DENY, Some(Accept), ALLOW | DENY),
+            (None, 0, Some(Pass), ALLOW),
+        ];
+
+        let ranked = |action: Option<RankedAction>| {
+            let rule = action.and_then(|action| RankedRule::new(RankedRule::RANKS - 1, action));
+            rule.unwrap_or_default()
+        };
+        for (admin, verdict, baseline, expected) in cases {
+            let matches = RuleMatches::new(verdict, ranked(admin), ranked(baseline));
+            assert_eq!(
+                apply_tiers(matches),
+                expected,
+                "{admin:?} {verdict} {baseline:?}"
+            );
+        }
     }
 
     #[test]

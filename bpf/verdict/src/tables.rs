@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use landbridge_bpf_maps::{
     Address, BlockEntry, CidrKey, ConnectionEntry, ConnectionKey, Direction, FragmentKey,
     FragmentPorts, IpcacheEntry, MasqueradeEntry, MasqueradeKey, NodeEntry, NodeNumber,
-    PolicyEntry, PolicyKey, PolicySet, ServiceFlow, ServiceFlowKey,
+    PolicyEntry, PolicyKey, PolicySet, RuleMatches, ServiceFlow, ServiceFlowKey,
 };
 
 use crate::conntrack::{Lifetimes, is_alive, new_entry, update_entry, visible_flags};
@@ -88,8 +88,8 @@ fn longest_match<V: Copy>(cidrs: &BTreeMap<CidrKey, V>, address: &Address) -> Op
 }
 
 impl Rules for Tables {
-    fn verdict(&self, key: &PolicyKey) -> u8 {
-        self.rules.get(key).map_or(0, |entry| entry.verdict)
+    fn verdict(&self, key: &PolicyKey) -> RuleMatches {
+        self.rules.get(key).copied().unwrap_or_default().into()
     }
 }
 

@@ -120,8 +120,9 @@ pub use local::{
     NodePortRange, PassiveHealth, PathChange, PathMatch, PeerReference, Policy, PolicyPeer,
     PolicyPort, PolicyRule, PortName, PrefilterRecord, RateLimits, Redirect, RequestAlgorithm,
     RequestBalancing, Rewrite, RoutableService, Route, RouteAttributes, RouteBackend, RouteMatch,
-    RouteParent, RouteRule, RouterAddress, RoutingKey, Selector, ServiceCidrs, ServiceName,
-    TopologyHints, TrafficPolicy, ValueMatch, WholeClusters, count_backends, stopped_fault_key,
+    RouteParent, RouteRule, RouterAddress, RoutingKey, Selector, ServiceCidrs, ServiceName, Tier,
+    TierAction, TieredRule, TopologyHints, TrafficPolicy, ValueMatch, WholeClusters,
+    count_backends, stopped_fault_key,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key,

@@ -17,12 +17,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;
 
-use landbridge_bpf_maps::{BlockEntry, PeerKind, PolicyKey, PolicyVerdict, identity};
+use landbridge_bpf_maps::{BlockEntry, PeerKind, PolicyKey, identity};
 use landbridge_kvstore_schema::IpPrefix;
 
 use super::budget::{Budget, entry_cost};
 use super::cidr_identities::all_of_family;
 use super::proxy_rules::RuleList;
+use super::tiers::Verdict;
 use crate::address_ranges::{cidr_key, covers};
 
 /// Selects the IP addresses that are in the CIDR `range`, but in none of the CIDRs in `except`.
@@ -77,12 +78,12 @@ struct Ports {
     /// The rule's keys in the BPF policy map, one for each protocol and port prefix. Their peer
     /// field is filled in later.
     keys: BTreeSet<PolicyKey>,
-    verdict: PolicyVerdict,
+    verdict: Verdict,
     l7_rules: Option<RuleList>,
 }
 
 /// An entry of the policy map: the traffic that it matches, its verdict, and its L7 rules, if any.
-type Rule = (PolicyKey, PolicyVerdict, Option<RuleList>);
+type Rule = (PolicyKey, Verdict, Option<RuleList>);
 
 impl Ports {
     fn rules_for(&self, peer: u32) -> impl Iterator<Item = Rule> {
@@ -135,7 +136,7 @@ impl AddressRules {
         &mut self,
         blocks: Vec<IpBlock>,
         ports: &[PolicyKey],
-        verdict: PolicyVerdict,
+        verdict: Verdict,
         list: Option<&RuleList>,
     ) {
         if !blocks.is_empty() && !ports.is_empty() {
@@ -172,7 +173,7 @@ impl AddressRules {
         &self,
         address: IpAddr,
         is_outside: bool,
-    ) -> impl Iterator<Item = (PolicyKey, PolicyVerdict)> {
+    ) -> impl Iterator<Item = (PolicyKey, Verdict)> {
         let selects = move |block: &IpBlock| (is_outside || block.mesh) && block.contains(address);
         let matching = self
             .0
@@ -311,7 +312,7 @@ mod tests {
                         protocol,
                         ..PolicyKey::default()
                     }],
-                    PolicyVerdict::Allow,
+                    Verdict::ALLOW,
                     None,
                 );
             }

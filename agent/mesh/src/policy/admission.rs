@@ -454,6 +454,7 @@ impl<'a> Sections<'a> {
         let mut resolved = ResolvedPolicy {
             ingress_default_allow: instance.policy.ingress_default_allow,
             egress_default_allow: instance.policy.egress_default_allow,
+            tier: instance.policy.tier(),
             ..ResolvedPolicy::default()
         };
         if let Some(index) = instance.ingress {
@@ -589,6 +590,7 @@ impl<'a> Counter<'a> {
         match selector.whole_clusters() {
             Some(WholeClusters::All) => return Some(1),
             Some(WholeClusters::Named(names)) => return Some(names.len()),
+            Some(WholeClusters::AllExcept(_)) => return Some(context.all_records().count()),
             None => {}
         }
 

@@ -339,7 +339,7 @@ impl<'a> Mirrored<'a> {
         context: &PolicyContext<'_>,
     ) -> Self {
         let mut pods = Vec::new();
-        context.pods(&rule.subject, false, selectors, &mut pods);
+        context.pods(&rule.subject, selectors, &mut pods);
         Self {
             rule,
             namespace: namespace_of(rule),

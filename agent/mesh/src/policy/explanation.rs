@@ -4,14 +4,16 @@
 //! with the same lookups.
 
 use std::cell::Cell;
+use std::fmt;
 
 use landbridge_bpf_maps::{
     Address, BlockEntry, Direction, KeyForms, PeerKind, PolicyKey, PolicySet, PolicyVerdict,
-    identity,
+    RuleMatches, identity,
 };
 use landbridge_bpf_verdict::{Decision, PolicyQuery, Rules, decide};
-use landbridge_kvstore_schema::NamespacedName;
+use landbridge_kvstore_schema::{NamespacedName, Tier, TierAction, TieredRule};
 
+use super::merger::isolates;
 use super::name::PolicyName;
 use super::rule_sets::RuleSet;
 use super::{Policies, ResolvedPolicy};
@@ -32,17 +34,58 @@ pub struct PolicyLookup {
 }
 
 /// The verdict of the policies on a packet, and its reasons.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct PolicyExplanation {
     /// The verdict of the matching rules, or `None` if no rule matches, in which case the packet is
-    /// denied.
+    /// denied if a policy isolates the pod.
     pub verdict: Option<PolicyVerdict>,
     /// The policies that produced the verdict. If no rule matches, this lists all policies that
-    /// select the pod in the packet's direction.
+    /// select the pod in the packet's direction, except for those of tiers.
     pub policies: Vec<PolicyName>,
     /// Which packet fields, such as the peer or the port, led to the verdict. If several rules
     /// produced the verdict, this describes the most specific rule.
     pub precision: PolicyMatch,
+    /// The rule of a `ClusterNetworkPolicy` that produced the verdict, if any.
+    pub decided_by: Option<DecidingRule>,
+    /// The rule of the Admin tier that passed the packet on to the other policies, if any.
+    pub passed_by: Option<DecidingRule>,
+}
+
+/// The first rule of a tier that matches a packet.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct DecidingRule {
+    /// The policy, with the number of the rule.
+    pub policy: PolicyName,
+    pub tier: Tier,
+    /// The name of the rule, if it has one.
+    pub name: Option<String>,
+    /// Whether the rule's action is `Pass`, and it denies because the node lacks the records to
+    /// evaluate it.
+    pub fails_closed: bool,
+}
+
+impl fmt::Display for DecidingRule {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { policy, tier, .. } = self;
+
+        write!(f, "{} {} (tier {tier}, rule ", policy.kind, policy.name)?;
+        match &self.name {
+            Some(name) => write!(f, "{name:?})"),
+            None => write!(f, "{})", policy.rule),
+        }
+    }
+}
+
+/// What the rules of a single policy say about a packet.
+#[derive(Clone, Copy)]
+struct Evaluation<'a> {
+    record: &'a NamespacedName,
+    /// The verdict of a policy without a tier, or `None` if no rule matches.
+    verdict: Option<PolicyVerdict>,
+    /// The first matching rule of a `ClusterNetworkPolicy`.
+    tiered: Option<TieredRule>,
+    /// The most specific match that led to the result.
+    precision: PolicyMatch,
 }
 
 /// The packet fields that a policy rule matches on, from least to most specific. As in Cilium, a
@@ -110,45 +153,97 @@ impl Policies {
             .values()
             .any(|known| known.contains(&lookup.peer));
 
-        let evaluations = policies.iter().filter_map(|(name, policy)| {
-            let rules = match lookup.direction {
-                Direction::Ingress => policy.ingress.as_ref()?,
-                Direction::Egress => policy.egress.as_ref()?,
+        let mut tiered = Vec::new();
+        let mut unordered = Vec::new();
+        for (name, policy) in policies {
+            let Some(rules) = policy.rules_for(lookup.direction) else {
+                continue;
             };
-            let (verdict, precision) = evaluate(rules, lookup, is_peer_known, shift);
-            Some((name, verdict, precision))
-        });
-        let evaluations: Vec<_> = evaluations.collect();
+            let evaluation = evaluate(name, rules, lookup, is_peer_known, shift);
+            match policy.tier {
+                Some(_) => tiered.push(evaluation),
+                None => unordered.push(evaluation),
+            }
+        }
+        if tiered.is_empty() && unordered.is_empty() {
+            return None;
+        }
 
-        // A deny takes precedence over an allow, and an allow over no match.
-        let verdict = evaluations.iter().map(|(_, verdict, _)| *verdict).max()?;
-        let deciding_policies = evaluations
-            .iter()
-            .filter(|(_, policy_verdict, _)| *policy_verdict == verdict);
+        let mut passed_by = None;
+        if let Some((rule, admin)) = self.explain_tier(Tier::Admin, &tiered, lookup.direction) {
+            if rule.action != TierAction::Pass {
+                return Some(admin);
+            }
+            passed_by = admin.decided_by;
+        }
+
+        let mut explanation = explain_unordered(&unordered);
+        if explanation.verdict.is_none()
+            && !isolates(policies, lookup.direction)
+            && let Some((_, baseline)) =
+                self.explain_tier(Tier::Baseline, &tiered, lookup.direction)
+        {
+            explanation = baseline;
+        }
         Some(PolicyExplanation {
-            verdict,
-            precision: deciding_policies
-                .clone()
-                .map(|(_, _, precision)| *precision)
-                .max()
-                .unwrap_or_default(),
-            policies: deciding_policies
-                .map(|(name, _, _)| PolicyName::of_record(name))
-                .collect(),
+            passed_by,
+            ..explanation
         })
+    }
+
+    /// Returns the first matching rule of a tier, and the explanation for the case that it decides.
+    fn explain_tier(
+        &self,
+        tier: Tier,
+        evaluations: &[Evaluation<'_>],
+        direction: Direction,
+    ) -> Option<(TieredRule, PolicyExplanation)> {
+        let (rule, evaluation) = evaluations
+            .iter()
+            .filter_map(|evaluation| Some((evaluation.tiered?, evaluation)))
+            .filter(|(rule, _)| rule.tier == tier)
+            .min_by_key(|(rule, _)| *rule)?;
+
+        let record = self.records.get(evaluation.record);
+        let rules = record.and_then(|record| match direction {
+            Direction::Ingress => record.ingress.as_ref(),
+            Direction::Egress => record.egress.as_ref(),
+        });
+        let written = rules.into_iter().flatten().find(|written| {
+            written
+                .tiered
+                .is_some_and(|written| written.number == rule.number)
+        });
+
+        let policy = PolicyName {
+            rule: rule.number.into(),
+            ..PolicyName::of_record(evaluation.record)
+        };
+        let verdict = match rule.action {
+            TierAction::Deny => PolicyVerdict::Deny,
+            TierAction::Accept | TierAction::Pass => PolicyVerdict::Allow,
+        };
+        let explanation = PolicyExplanation {
+            verdict: Some(verdict),
+            policies: vec![policy.clone()],
+            precision: evaluation.precision,
+            decided_by: Some(DecidingRule {
+                policy,
+                tier,
+                name: written.and_then(|written| written.name.clone()),
+                fails_closed: written.is_some_and(|written| written.tiered != Some(rule)),
+            }),
+            passed_by: None,
+        };
+        Some((rule, explanation))
     }
 
     /// Whether the policies of a pod allow what no rule matches (`enableDefaultDeny: false`).
     pub(crate) fn allow_by_default(&self, pod: &NamespacedName, direction: Direction) -> bool {
-        let mut policies = self
+        let policies = self
             .subject(pod)
-            .and_then(|subject| self.active.get(subject))
-            .into_iter()
-            .flatten();
-        policies.all(|(_, policy)| match direction {
-            Direction::Ingress => policy.ingress.is_none() || policy.ingress_default_allow,
-            Direction::Egress => policy.egress.is_none() || policy.egress_default_allow,
-        })
+            .and_then(|subject| self.active.get(subject));
+        policies.is_none_or(|policies| !isolates(policies, direction))
     }
 
     /// Returns the pseudo-identities by which the policy map refers to a rule set's `toFQDNs`
@@ -163,17 +258,42 @@ impl Policies {
     }
 }
 
-/// Runs the datapath's policy lookup for a packet on the rules of a single policy. Returns the
-/// verdict (`None` if no rule matches) and the most specific match that led to it.
+/// Explains the verdict of the policies without a tier. A deny takes precedence over an allow, and
+/// an allow over no match.
+fn explain_unordered(evaluations: &[Evaluation<'_>]) -> PolicyExplanation {
+    let verdict = evaluations
+        .iter()
+        .filter_map(|evaluation| evaluation.verdict)
+        .max();
+    let deciding = evaluations
+        .iter()
+        .filter(|evaluation| evaluation.verdict == verdict);
+    let precision = deciding
+        .clone()
+        .map(|evaluation| evaluation.precision)
+        .max();
+
+    PolicyExplanation {
+        verdict,
+        precision: precision.unwrap_or_default(),
+        policies: deciding
+            .map(|evaluation| PolicyName::of_record(evaluation.record))
+            .collect(),
+        ..PolicyExplanation::default()
+    }
+}
+
+/// Runs the datapath's policy lookup for a packet on the rules of a single policy.
 ///
 /// `is_known` says whether the labels of the peer's security identity were known when the rules
 /// were compiled. `shift` is the bit offset of the cluster ID within an identity.
-fn evaluate(
+fn evaluate<'a>(
+    record: &'a NamespacedName,
     rules: &RuleSet,
     lookup: &PolicyLookup,
     is_known: bool,
     shift: u32,
-) -> (Option<PolicyVerdict>, PolicyMatch) {
+) -> Evaluation<'a> {
     let PolicyLookup {
         peer,
         protocol,
@@ -187,7 +307,7 @@ fn evaluate(
     let is_outside = peer >= identity::FIRST_LOCAL;
     let mut address_rules = RuleSet::default();
     for (key, verdict) in rules.by_address.at(lookup.peer_address.into(), is_outside) {
-        address_rules.add(key, verdict);
+        address_rules.add_with(key, verdict, None);
     }
 
     let placeholder_block = BlockEntry {
@@ -202,6 +322,7 @@ fn evaluate(
         is_known,
         allowing: Cell::default(),
         denying: Cell::default(),
+        first_tiered: Cell::default(),
     };
     let mut query = PolicyQuery {
         set: ANY_SET,
@@ -215,10 +336,18 @@ fn evaluate(
         unused_forms: KeyForms(rules.unused_forms().0 & address_rules.unused_forms().0),
     };
 
-    match decide(&recorder, &mut query, |_| placeholder_block) {
+    let (verdict, precision) = match decide(&recorder, &mut query, |_| placeholder_block) {
         Decision::Deny => (Some(PolicyVerdict::Deny), recorder.denying.get()),
         Decision::Allow => (Some(PolicyVerdict::Allow), recorder.allowing.get()),
         Decision::NoMatch => (None, PolicyMatch::None),
+    };
+    let first_tiered = recorder.first_tiered.get();
+
+    Evaluation {
+        record,
+        verdict,
+        tiered: first_tiered.map(|(rule, _)| rule),
+        precision: first_tiered.map_or(precision, |(_, precision)| precision),
     }
 }
 
@@ -234,25 +363,36 @@ struct MatchRecorder<'a> {
     is_known: bool,
     allowing: Cell<PolicyMatch>,
     denying: Cell<PolicyMatch>,
+    first_tiered: Cell<Option<(TieredRule, PolicyMatch)>>,
 }
 
 impl Rules for MatchRecorder<'_> {
-    fn verdict(&self, key: &PolicyKey) -> u8 {
+    fn verdict(&self, key: &PolicyKey) -> RuleMatches {
         if key.set != ANY_SET {
-            return self.is_known.into();
+            return RuleMatches(self.is_known.into());
         }
         let key = &PolicyKey {
             set: PolicySet::default(),
             ..*key
         };
+
+        if let Some(rule) = self.rules.iter().find_map(|rules| rules.first_tiered(key))
+            && self
+                .first_tiered
+                .get()
+                .is_none_or(|(first, _)| rule < first)
+        {
+            self.first_tiered.set(Some((rule, PolicyMatch::of(key))));
+        }
+
         let Some(verdict) = self.rules.iter().find_map(|rules| rules.get(key)) else {
-            return 0;
+            return RuleMatches::NONE;
         };
         let precision = match verdict {
             PolicyVerdict::Allow => &self.allowing,
             PolicyVerdict::Deny => &self.denying,
         };
         precision.set(precision.get().max(PolicyMatch::of(key)));
-        verdict as u8
+        RuleMatches(verdict as u32)
     }
 }

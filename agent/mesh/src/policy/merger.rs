@@ -3,6 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use landbridge_bpf_maps::Direction;
+use landbridge_kvstore_schema::Tier;
+
 use super::ResolvedPolicy;
 use super::budget::Budget;
 use super::explanation::ActivePolicies;
@@ -61,22 +64,12 @@ impl Merger {
         };
 
         let mut merged = ResolvedPolicy {
-            ingress_default_allow: true,
-            egress_default_allow: true,
+            ingress_default_allow: !isolates(policies, Direction::Ingress),
+            egress_default_allow: !isolates(policies, Direction::Egress),
             ..ResolvedPolicy::default()
         };
-        let mut ingress = Vec::new();
-        let mut egress = Vec::new();
-        for (_, policy) in policies {
-            if let Some(rules) = policy.ingress.clone() {
-                ingress.push(rules);
-                merged.ingress_default_allow &= policy.ingress_default_allow;
-            }
-            if let Some(rules) = policy.egress.clone() {
-                egress.push(rules);
-                merged.egress_default_allow &= policy.egress_default_allow;
-            }
-        }
+        let ingress = rules_in_force(policies, Direction::Ingress);
+        let egress = rules_in_force(policies, Direction::Egress);
 
         if !ingress.is_empty() {
             merged.ingress = Some(self.merge_direction(ingress, merged.ingress_default_allow)?);
@@ -144,10 +137,30 @@ impl Merger {
 
         merged.number_cidrs(self.limit, &mut self.cidr_budget)?;
         if default_allow {
-            merged.extend(&RuleSet::allowing_all());
+            merged.allow_by_default();
         }
+        merged.rank_tiers()?;
         Some(merged)
     }
+}
+
+/// Whether one of a pod's policies denies the traffic that no rule matches.
+pub(super) fn isolates(policies: &ActivePolicies, direction: Direction) -> bool {
+    policies.iter().any(|(_, policy)| match direction {
+        Direction::Ingress => policy.ingress.is_some() && !policy.ingress_default_allow,
+        Direction::Egress => policy.egress.is_some() && !policy.egress_default_allow,
+    })
+}
+
+/// Returns the rules of a pod's policies, without the Baseline tier if the pod is isolated.
+fn rules_in_force(policies: &ActivePolicies, direction: Direction) -> Vec<Arc<RuleSet>> {
+    let is_isolated = isolates(policies, direction);
+
+    policies
+        .iter()
+        .filter(|(_, policy)| !is_isolated || policy.tier != Some(Tier::Baseline))
+        .filter_map(|(_, policy)| policy.rules_for(direction).cloned())
+        .collect()
 }
 
 impl MergeCache {

@@ -6,9 +6,6 @@ use std::fmt;
 
 use landbridge_kvstore_schema::NamespacedName;
 
-/// The placeholder that replaces the namespace in the record names of cluster-wide policies.
-pub(super) const CLUSTERWIDE: &str = "clusterwide";
-
 /// Identifies a Kubernetes network policy object and one rule within it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PolicyName {
@@ -26,7 +23,7 @@ impl PolicyName {
     ///
     /// A suffix on the record's namespace tells where the rule comes from. `.kubernetes` stands for
     /// a Kubernetes `NetworkPolicy`. `.rule-<n>`, used from the second rule on, and `.spec-<n>`
-    /// give the number of a rule in a Cilium policy.
+    /// give the number of a rule in a Cilium policy. `.tiered` stands for a `ClusterNetworkPolicy`.
     pub fn of_record(record: &NamespacedName) -> Self {
         let (namespace, suffix) = match record.namespace.as_str().split_once('.') {
             Some((namespace, suffix)) => (namespace, suffix),
@@ -35,15 +32,18 @@ impl PolicyName {
         let number = suffix
             .rsplit_once('-')
             .and_then(|(_, number)| number.parse().ok());
-        let kind = match (namespace, suffix) {
-            (CLUSTERWIDE, suffix) if !suffix.is_empty() => "CiliumClusterwideNetworkPolicy",
-            (_, "kubernetes") => "NetworkPolicy",
-            _ => "CiliumNetworkPolicy",
+
+        // The suffix decides, because a tenant's namespace can have the name `clusterwide`, which
+        // the records of cluster-wide policies have in place of a namespace.
+        let (kind, namespace) = match suffix {
+            "tiered" => ("ClusterNetworkPolicy", None),
+            _ if suffix.starts_with("spec-") => ("CiliumClusterwideNetworkPolicy", None),
+            "kubernetes" => ("NetworkPolicy", Some(namespace)),
+            _ => ("CiliumNetworkPolicy", Some(namespace)),
         };
-        let is_clusterwide = kind == "CiliumClusterwideNetworkPolicy";
         Self {
             kind,
-            namespace: (!is_clusterwide).then(|| namespace.to_owned()),
+            namespace: namespace.map(str::to_owned),
             name: record.name.to_string(),
             rule: number.unwrap_or(1),
         }
@@ -86,7 +86,13 @@ mod tests {
                 "clusterwide.spec-3",
                 "CiliumClusterwideNetworkPolicy web (rule 3)",
             ),
+            ("clusterwide.tiered", "ClusterNetworkPolicy web"),
             ("clusterwide", "CiliumNetworkPolicy clusterwide/web"),
+            (
+                "clusterwide.rule-2",
+                "CiliumNetworkPolicy clusterwide/web (rule 2)",
+            ),
+            ("clusterwide.kubernetes", "NetworkPolicy clusterwide/web"),
         ] {
             let record = NamespacedName::new(namespace, "web").unwrap();
             assert_eq!(PolicyName::of_record(&record).to_string(), expected);

@@ -79,7 +79,7 @@ impl Policies {
             };
             let allow_rules = rules
                 .iter()
-                .filter(|rule| !rule.deny && can_match_a_port(rule));
+                .filter(|rule| !rule.deny && rule.tiered.is_none() && can_match_a_port(rule));
             Some(allow_rules.map(move |rule| (name, rule)))
         });
 

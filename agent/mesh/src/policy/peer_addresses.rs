@@ -12,7 +12,7 @@ use std::net::IpAddr;
 use landbridge_kvstore_schema::{
     CLUSTER_LABEL, ClusterName, IpPrefix, LabelExpression, LabelKey, LabelOperator, Labels,
     LocalPod, NamespacedName, NumericIdentity, Policy, PolicyPeer, PolicyRule, Selector,
-    ServiceName,
+    ServiceName, TieredRule,
 };
 
 use super::budget::{ADDRESS_SCAN_COST, Budget};
@@ -73,65 +73,47 @@ pub(super) fn with_addresses(
 ) -> Option<(Policy, Option<Problem>)> {
     let mut policy = policy.clone();
     let mut problem = None;
-    let pod_labels = &policy.pod_labels;
-    for rule in policy
-        .ingress
-        .iter_mut()
-        .chain(&mut policy.egress)
-        .flatten()
-    {
-        budget.spend(1)?;
-        let mut addresses = context.service_backends_of(rule);
-        let peers = if let Some(peers) = rule.own_peers() {
-            let mut kept_peers = Vec::new();
-            for peer in peers {
-                let Some(selector) = ByAddress::of(peer, pod_labels) else {
-                    // Keep this rule peer unchanged. Only pod selectors that test labels outside
-                    // the security identity are replaced by IP addresses.
-                    kept_peers.push(peer.clone());
-                    continue;
-                };
-                budget.spend(ADDRESS_SCAN_COST)?;
-                addresses.extend(context.addresses_of(selector.selector));
+    for rules in policy.ingress.iter_mut().chain(&mut policy.egress) {
+        for rule in std::mem::take(rules) {
+            budget.spend(1)?;
+            let mut peers =
+                context.resolve_peers(name, &rule, &policy.pod_labels, selectors, budget)?;
 
-                let remote_pods =
-                    context.select_in_remote_clusters(name, selector, selectors, budget)?;
-                addresses.extend(remote_pods.addresses);
-                problem = problem.take().or(remote_pods.problem);
-
-                // A deny rule must fail closed. In clusters where not all selected pods could be
-                // resolved to addresses, deny every pod whose identity the selector may match.
-                if rule.deny && !remote_pods.uncertain_clusters.is_empty() {
-                    let broad_selector = selector.by_identity_in(remote_pods.uncertain_clusters);
-                    kept_peers.push(PolicyPeer::Pods(broad_selector));
-                }
-            }
-
-            if rule.deny {
-                let clusters = context.clusters_with_unread_backends(rule);
-                budget.spend(clusters.len())?;
-                kept_peers.extend(
-                    clusters
-                        .into_iter()
-                        .map(Selector::of_cluster)
-                        .map(PolicyPeer::Pods),
-                );
-            }
-
-            budget.spend(addresses.len())?;
-            kept_peers.extend(addresses.into_iter().map(peer_at));
-            Some(kept_peers)
-        } else {
-            None
-        };
-
-        *rule = PolicyRule {
-            peers,
-            services: Vec::new(),
-            ..rule.clone()
-        };
+            problem = problem.or_else(|| peers.problem.take());
+            rules.extend(peers.into_rules(rule));
+        }
     }
     Some((policy, problem))
+}
+
+/// The peers of one rule, without services and without selectors on non-identity labels.
+#[derive(Default)]
+struct ResolvedPeers {
+    /// The peers that the rule matches, where `None` matches all.
+    certain: Option<Vec<PolicyPeer>>,
+    /// The pods that a deny rule may match too, and for which it has to fail closed.
+    possible: Vec<PolicyPeer>,
+    problem: Option<Problem>,
+}
+
+impl ResolvedPeers {
+    fn into_rules(self, original: PolicyRule) -> Vec<PolicyRule> {
+        let rule = PolicyRule {
+            peers: self.certain,
+            services: Vec::new(),
+            ..original
+        };
+        if self.possible.is_empty() {
+            return vec![rule];
+        }
+
+        let closing_rule = PolicyRule {
+            peers: Some(self.possible),
+            tiered: rule.tiered.map(TieredRule::failing_closed),
+            ..rule.clone()
+        };
+        vec![rule, closing_rule]
+    }
 }
 
 /// A pod selector that must be resolved to IP addresses, because it uses labels that are not part
@@ -239,6 +221,57 @@ struct RemoteSelection {
 }
 
 impl PolicyContext<'_> {
+    /// Resolves the peers of a rule of `policy`, whose selectors use the non-identity labels
+    /// `pod_labels`. Returns `None` if the budget is exhausted.
+    fn resolve_peers(
+        &self,
+        policy: &NamespacedName,
+        rule: &PolicyRule,
+        pod_labels: &BTreeSet<String>,
+        selectors: &mut SelectorCache,
+        budget: &mut Budget,
+    ) -> Option<ResolvedPeers> {
+        let mut resolved = ResolvedPeers::default();
+        let Some(peers) = rule.own_peers() else {
+            return Some(resolved);
+        };
+
+        let mut kept_peers = Vec::new();
+        let mut addresses = self.service_backends_of(rule);
+        for peer in peers {
+            let Some(selector) = ByAddress::of(peer, pod_labels) else {
+                kept_peers.push(peer.clone());
+                continue;
+            };
+            budget.spend(ADDRESS_SCAN_COST)?;
+            addresses.extend(self.addresses_of(selector.selector));
+
+            let remote_pods =
+                self.select_in_remote_clusters(policy, selector, selectors, budget)?;
+            addresses.extend(remote_pods.addresses);
+            resolved.problem = resolved.problem.or(remote_pods.problem);
+
+            // In clusters where not all selected pods could be resolved to addresses, a deny rule
+            // applies to every pod whose identity the selector may match.
+            if rule.deny && !remote_pods.uncertain_clusters.is_empty() {
+                let broad_selector = selector.by_identity_in(remote_pods.uncertain_clusters);
+                resolved.possible.push(PolicyPeer::Pods(broad_selector));
+            }
+        }
+
+        if rule.deny {
+            let clusters = self.clusters_with_unread_backends(rule);
+            budget.spend(clusters.len())?;
+            let selectors = clusters.into_iter().map(Selector::of_cluster);
+            resolved.possible.extend(selectors.map(PolicyPeer::Pods));
+        }
+
+        budget.spend(addresses.len())?;
+        kept_peers.extend(addresses.into_iter().map(peer_at));
+        resolved.certain = Some(kept_peers);
+        Some(resolved)
+    }
+
     /// Returns the backend addresses of the services that a rule names.
     fn service_backends_of(&self, rule: &PolicyRule) -> BTreeSet<IpAddr> {
         self.backends

@@ -11,7 +11,8 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use landbridge_bpf_maps::{
-    BlockEntry, Direction, KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, identity,
+    BlockEntry, Direction, KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict, RuleMatches,
+    identity,
 };
 use landbridge_bpf_verdict::identity::{cluster_of, is_allocated};
 use landbridge_bpf_verdict::policy::matching;
@@ -105,6 +106,9 @@ pub struct ProxyRuleSet {
     /// The policy entries, sorted by the peer and port that they match. Each entry has its verdict
     /// flags and the indexes of its L7 rules in `lists`.
     pub(super) entries: Vec<(Key, u8, Vec<usize>)>,
+    /// The [`RuleMatches`] of the entries that have rules of tiers, sorted like `entries`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) ranked: Vec<(Key, u32)>,
     pub(super) blocks: BTreeMap<IpPrefix, [u32; 2]>,
     pub(super) port_prefixes: u16,
     pub(super) unused_forms: u16,
@@ -242,19 +246,24 @@ struct Finder<'a> {
 }
 
 impl Rules for Finder<'_> {
-    fn verdict(&self, key: &PolicyKey) -> u8 {
+    fn verdict(&self, key: &PolicyKey) -> RuleMatches {
         let Ok(index) = self
             .set
             .entries
             .binary_search_by_key(&key_of(key), |(key, ..)| *key)
         else {
-            return 0;
+            return RuleMatches::NONE;
         };
         let (_, verdict, lists) = &self.set.entries[index];
         if verdict & PolicyEntry::PROXY != 0 {
             self.lists.borrow_mut().extend(lists);
         }
-        *verdict
+
+        let ranked = &self.set.ranked;
+        let tiers = ranked
+            .binary_search_by_key(&key_of(key), |(key, _)| *key)
+            .map_or(0, |index| ranked[index].1);
+        RuleMatches(tiers | u32::from(*verdict))
     }
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use landbridge_bpf_maps::{PeerKind, PolicyKey, PolicyVerdict};
+use landbridge_bpf_maps::{PeerKind, PolicyKey};
 use landbridge_kvstore_schema::{
     ClusterName, Entity, IpPrefix, Labels, NamedPort, NamespacedName, NumericIdentity, PolicyPeer,
     PolicyRule,
@@ -15,6 +15,7 @@ use super::named_ports::{self, Ports, Receivers};
 use super::proxy_rules::RuleList;
 use super::resolution::named_port;
 use super::rule_sets::RuleSet;
+use super::tiers::Verdict;
 use super::{MAX_ADDRESSES, PolicyContext, unknown_pods_of};
 use crate::Problem;
 use crate::records::Records;
@@ -37,7 +38,7 @@ impl Receiver<'_> {
     fn add_rules(
         &self,
         rule: &PolicyRule,
-        verdict: PolicyVerdict,
+        verdict: Verdict,
         list: Option<&RuleList>,
         rule_set: &mut RuleSet,
     ) {
@@ -68,23 +69,25 @@ impl Receiver<'_> {
     }
 }
 
-/// Extends a deny rule to the pods of a cluster that have no ipcache entry, because the map is full or
-/// their record is late. Any of them may be one of the `selected_pods`.
-fn add_unknown_pods(rule: &PolicyRule, records: &Records, selected_pods: &mut Vec<Receiver<'_>>) {
-    let Some(cluster_id) = records.id() else {
-        return;
+/// Returns the pods of a cluster that have no ipcache entry, because the map is full or their record
+/// is late. A deny rule applies to them, because any of them may be one of the `selected_pods`.
+fn unknown_pods<'a>(
+    rule: &PolicyRule,
+    records: &Records,
+    selected_pods: &[Receiver<'a>],
+) -> Vec<Receiver<'a>> {
+    let Some(cluster_id) = records.id().filter(|_| rule.deny) else {
+        return Vec::new();
     };
-    if !rule.deny {
-        return;
-    }
 
     let by_identity = selected_pods.iter().filter(|pod| pod.address.is_none());
     let port_sets: BTreeSet<_> = by_identity.map(|pod| pod.ports).collect();
-    selected_pods.extend(port_sets.into_iter().map(|ports| Receiver {
+    let pods = port_sets.into_iter().map(|ports| Receiver {
         address: None,
         identity: *cluster_id.identities().start(),
         ports,
-    }));
+    });
+    pods.collect()
 }
 
 impl PolicyContext<'_> {
@@ -101,29 +104,28 @@ impl PolicyContext<'_> {
             return;
         }
 
-        let verdict = if rule.deny {
-            PolicyVerdict::Deny
-        } else {
-            PolicyVerdict::Allow
-        };
+        let verdict = Verdict::of(rule);
+        let closed = verdict.failing_closed();
 
         for (cluster, records) in self.all_records() {
-            let mut selected_pods = self.selected(rule, cluster, records, receivers);
-            let is_within_limits = self.is_within_limits(cluster, &selected_pods);
-            add_unknown_pods(rule, records, &mut selected_pods);
+            let selected_pods = self.selected(rule, cluster, records, receivers);
+            let unknown_pods = unknown_pods(rule, records, &selected_pods);
 
             if let Some(unread_pods) = self.unread_pods(rule, cluster, records) {
-                rule_set.add(unread_pods, verdict);
+                rule_set.add_with(unread_pods, closed, None);
             }
-            if is_within_limits {
+            if self.is_within_limits(cluster, &selected_pods) {
                 for receiver in selected_pods {
                     receiver.add_rules(rule, verdict, list, rule_set);
+                }
+                for receiver in unknown_pods {
+                    receiver.add_rules(rule, closed, list, rule_set);
                 }
             } else if rule.deny {
                 // The deny rule's port names match too many pods or ports to get a map entry each,
                 // so fail closed and deny all ports of the selected pods.
-                for receiver in selected_pods {
-                    rule_set.add(receiver.identity_key(PolicyKey::default()), verdict);
+                for receiver in selected_pods.iter().chain(&unknown_pods) {
+                    rule_set.add_with(receiver.identity_key(PolicyKey::default()), closed, None);
                 }
             }
         }
@@ -135,7 +137,7 @@ impl PolicyContext<'_> {
         for (cluster, records) in self.all_records() {
             let mut selected_pods = self.selected(rule, cluster, records, receivers);
             let is_within_limits = self.is_within_limits(cluster, &selected_pods);
-            add_unknown_pods(rule, records, &mut selected_pods);
+            selected_pods.extend(unknown_pods(rule, records, &selected_pods));
 
             entries += usize::from(self.unread_pods(rule, cluster, records).is_some());
             if is_within_limits {

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use landbridge_bpf_maps::{PeerKind, PolicyKey, PolicyVerdict, identity};
+use landbridge_bpf_maps::{PeerKind, PolicyKey, identity};
 use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_kvstore_schema::{
-    DnsRule, Entity, IcmpType, Layer7Rules, NamedPort, NamespacedName, PolicyPeer, PolicyPort,
-    PolicyRule, Protocol, Selector, WholeClusters,
+    ClusterId, DnsRule, Entity, IcmpType, IpPrefix, Layer7Rules, NamedPort, NamespacedName,
+    PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector, WholeClusters,
 };
 
 use super::address_rules::IpBlock;
@@ -16,6 +16,7 @@ use super::named_ports::{self, Receivers};
 use super::proxy_rules::{RuleList, number_of};
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
+use super::tiers::Verdict;
 use super::{IpFamilies, PolicyContext, port_range, unknown_pods_of};
 use crate::maps::protocol_numbers;
 
@@ -42,8 +43,14 @@ impl PolicyContext<'_> {
                     .names
                     .iter()
                     .map(|name| (PeerKind::Identity, number_of(name)));
-                for (kind, peer) in self.peers(rule, selectors).into_iter().chain(fqdn_peers) {
-                    keys.add_for_peer(kind, peer, &mut rule_set);
+                let peers = self.peers(rule, selectors).into_iter().chain(fqdn_peers);
+                let peers = peers.map(|peer| (peer, keys.verdict));
+                let possible_peers = self.possible_peers(rule).into_iter();
+                let possible_peers =
+                    possible_peers.map(|peer| (peer, keys.verdict.failing_closed()));
+
+                for ((kind, peer), verdict) in peers.chain(possible_peers) {
+                    keys.add_for_peer(kind, peer, verdict, &mut rule_set);
                     if rule_set.len() > self.limits.policy {
                         return None;
                     }
@@ -62,20 +69,19 @@ impl PolicyContext<'_> {
         Some(Arc::new(rule_set))
     }
 
+    /// Returns the peers that a rule certainly matches, apart from CIDRs.
     fn peers(&self, rule: &PolicyRule, selectors: &mut SelectorCache) -> Vec<(PeerKind, u32)> {
         let Some(peers) = rule.own_peers() else {
             return vec![(PeerKind::Any, 0)];
         };
 
         let mut resolved_peers = Vec::new();
-        if self.is_world(peers, rule.deny) {
+        if self.covers_world(peers) {
             resolved_peers.push((PeerKind::Identity, identity::WORLD));
         }
         for peer in peers {
             match peer {
-                PolicyPeer::Pods(selector) => {
-                    self.pods(selector, rule.deny, selectors, &mut resolved_peers);
-                }
+                PolicyPeer::Pods(selector) => self.pods(selector, selectors, &mut resolved_peers),
                 PolicyPeer::Entity(entity) => resolved_peers.extend(self.entity(*entity)),
                 PolicyPeer::Addresses { .. } => {}
             }
@@ -83,40 +89,67 @@ impl PolicyContext<'_> {
         resolved_peers
     }
 
+    /// Returns the peers that a deny rule may or may not match, and for which it has to fail closed:
+    /// pods whose labels have not arrived yet, and external clients whose address is unknown.
+    fn possible_peers(&self, rule: &PolicyRule) -> Vec<(PeerKind, u32)> {
+        let Some(peers) = rule.own_peers().filter(|_| rule.deny) else {
+            return Vec::new();
+        };
+
+        let mut identities = Vec::new();
+        let has_whole_family = self.whole_families(peers, |_| true) != IpFamilies::default();
+        if has_whole_family && !self.covers_world(peers) {
+            identities.push(identity::WORLD);
+        }
+
+        for peer in peers {
+            if let PolicyPeer::Pods(selector) = peer
+                && selector.whole_clusters().is_none()
+            {
+                identities.extend(self.clusters_selected_by(selector).map(unknown_pods_of));
+            }
+        }
+
+        let identities = identities.into_iter();
+        identities.map(|peer| (PeerKind::Identity, peer)).collect()
+    }
+
     /// Whether the CIDRs of a rule cover all addresses outside the mesh, so that the rule must also
     /// match the `world` identity. External clients that another node forwards arrive with that
     /// identity, but without their original address.
-    fn is_world(&self, peers: &[PolicyPeer], deny: bool) -> bool {
+    fn covers_world(&self, peers: &[PolicyPeer]) -> bool {
+        let families = self.whole_families(peers, <[_]>::is_empty);
+        families != IpFamilies::default() && families == self.pod_families
+    }
+
+    /// Returns the IP families of local pods for which `peers` has the CIDR of all addresses, with
+    /// exceptions that satisfy `accepts_exceptions`.
+    fn whole_families(
+        &self,
+        peers: &[PolicyPeer],
+        accepts_exceptions: impl Fn(&[IpPrefix]) -> bool,
+    ) -> IpFamilies {
         let covers = |is_ipv4: bool| {
             peers.iter().any(|peer| match peer {
                 PolicyPeer::Addresses { range, except, .. } => {
                     range.len() == 0
                         && range.network().is_ipv4() == is_ipv4
-                        && (deny || except.is_empty())
+                        && accepts_exceptions(except)
                 }
                 PolicyPeer::Pods(_) | PolicyPeer::Entity(_) => false,
             })
         };
 
-        let IpFamilies { ipv4, ipv6 } = self.pod_families;
-        let covered_families = IpFamilies {
-            ipv4: ipv4 && covers(true),
-            ipv6: ipv6 && covers(false),
-        };
-        if deny {
-            covered_families.ipv4 || covered_families.ipv6
-        } else {
-            (ipv4 || ipv6) && covered_families == self.pod_families
+        IpFamilies {
+            ipv4: self.pod_families.ipv4 && covers(true),
+            ipv6: self.pod_families.ipv6 && covers(false),
         }
     }
 
     /// Appends the policy map peers for a pod selector to `resolved_peers`.
-    ///
-    /// If the selector is part of a deny rule (`deny`), pods with unknown labels are included.
     pub(super) fn pods(
         &self,
         selector: &Selector,
-        deny: bool,
         selectors: &mut SelectorCache,
         resolved_peers: &mut Vec<(PeerKind, u32)>,
     ) {
@@ -124,32 +157,22 @@ impl PolicyContext<'_> {
             // The selector matches whole clusters, including pods that are not known yet. One rule
             // per cluster is enough.
             Some(WholeClusters::All) => resolved_peers.push((PeerKind::Mesh, 0)),
-            Some(WholeClusters::Named(names)) => {
-                let named = self
-                    .all_records()
-                    .filter(|(name, _)| names.iter().any(|wanted| wanted == name.as_str()));
-                let ids = named.filter_map(|(_, records)| records.id());
+            Some(WholeClusters::Named(_) | WholeClusters::AllExcept(_)) => {
+                let ids = self.clusters_selected_by(selector);
                 resolved_peers.extend(ids.map(|id| (PeerKind::Cluster, u32::from(id.get()))));
             }
             None => {
-                resolved_peers.extend(
-                    selectors
-                        .select(selector, self)
-                        .iter()
-                        .map(|identity| (PeerKind::Identity, identity.0)),
-                );
-
-                // A deny rule must fail closed, so also match pods whose labels have not arrived
-                // yet.
-                if deny {
-                    let clusters = self
-                        .all_records()
-                        .filter(|(name, _)| selector.may_select_in(name));
-                    let ids = clusters.filter_map(|(_, records)| records.id());
-                    resolved_peers.extend(ids.map(|id| (PeerKind::Identity, unknown_pods_of(id))));
-                }
+                let identities = selectors.select(selector, self).iter();
+                resolved_peers.extend(identities.map(|identity| (PeerKind::Identity, identity.0)));
             }
         }
+    }
+
+    /// Returns the IDs of the clusters in which a selector may match pods.
+    fn clusters_selected_by(&self, selector: &Selector) -> impl Iterator<Item = ClusterId> {
+        self.all_records()
+            .filter(|(name, _)| selector.may_select_in(name))
+            .filter_map(|(_, records)| records.id())
     }
 
     pub(super) fn entity(&self, entity: Entity) -> Vec<(PeerKind, u32)> {
@@ -184,7 +207,7 @@ impl PolicyContext<'_> {
 /// The verdict of one policy rule, and the policy map keys for its ports. The keys are templates,
 /// which are completed for each peer that the rule selects.
 pub(super) struct RuleKeys {
-    verdict: PolicyVerdict,
+    verdict: Verdict,
     port_keys: Vec<PolicyKey>,
     l7_rules: Option<RuleList>,
     /// The policy keys for the ports on which the rule requires mTLS.
@@ -204,11 +227,6 @@ impl RuleKeys {
         rule: &PolicyRule,
         own_ports: &BTreeSet<NamedPort>,
     ) -> Self {
-        let verdict = if rule.deny {
-            PolicyVerdict::Deny
-        } else {
-            PolicyVerdict::Allow
-        };
         let l7_rules = rule.layer7.clone().map(|rules| RuleList {
             record: Some(record.clone()),
             rules,
@@ -226,7 +244,7 @@ impl RuleKeys {
         port_keys.extend(rule.icmp_types.iter().copied().map(icmp));
 
         Self {
-            verdict,
+            verdict: Verdict::of(rule),
             port_keys,
             l7_rules,
             mtls_keys: ports(Some(&rule.authenticated_ports())),
@@ -237,7 +255,7 @@ impl RuleKeys {
     /// Returns the keys that the rule has for one identity, or `None` unless the rule does nothing
     /// but allow them.
     pub(super) fn plain_keys(&self, identity: u32) -> Option<impl Iterator<Item = PolicyKey>> {
-        let is_plain = self.verdict == PolicyVerdict::Allow
+        let is_plain = self.verdict == Verdict::ALLOW
             && self.l7_rules.is_none()
             && self.dns.is_none()
             && self.mtls_keys.is_empty();
@@ -275,9 +293,9 @@ impl RuleKeys {
         lengths.sum()
     }
 
-    /// Adds entries to `rule_set` that apply this rule's verdict, on each of its ports, to the
-    /// traffic with one peer, such as a security identity.
-    fn add_for_peer(&self, kind: PeerKind, peer: u32, rule_set: &mut RuleSet) {
+    /// Adds entries to `rule_set` that apply `verdict`, on each of this rule's ports, to the traffic
+    /// with one peer, such as a security identity.
+    fn add_for_peer(&self, kind: PeerKind, peer: u32, verdict: Verdict, rule_set: &mut RuleSet) {
         let with_peer = |key: &PolicyKey| PolicyKey {
             peer,
             kind: kind as u8,
@@ -286,11 +304,11 @@ impl RuleKeys {
 
         if let Some(dns) = &self.dns {
             for key in &dns.port_keys {
-                rule_set.add_with(with_peer(key), self.verdict, Some(&dns.rules));
+                rule_set.add_with(with_peer(key), verdict, Some(&dns.rules));
             }
         }
         for key in &self.port_keys {
-            rule_set.add_with(with_peer(key), self.verdict, self.l7_rules.as_ref());
+            rule_set.add_with(with_peer(key), verdict, self.l7_rules.as_ref());
         }
         for key in &self.mtls_keys {
             rule_set.authenticate(with_peer(key));

@@ -14,13 +14,14 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash};
 
 use landbridge_bpf_maps::{
     BlockEntry, BlockKey, CidrKey, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet,
-    PolicyVerdict,
+    PolicyVerdict, RankedAction, RankedRule, RuleMatches,
 };
-use landbridge_kvstore_schema::{DnsPattern, IpPrefix, Layer7Rules};
+use landbridge_kvstore_schema::{DnsPattern, IpPrefix, Layer7Rules, Tier, TieredRule};
 
 use super::address_rules::{AddressRules, NumberedRules};
 use super::budget::Budget;
 use super::proxy_rules::{NameSelector, ProxyRuleSet, RuleList, key_of, number_of, ports_of};
+use super::tiers::{DEFAULT_RULE, TieredRules, Verdict};
 use crate::MapContents;
 use crate::address_ranges::cidr_key;
 
@@ -43,7 +44,11 @@ struct Proxied {
 /// left unset until the rules are converted to BPF map entries.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct RuleSet {
+    /// The rules that belong to no tier.
     rules: BTreeMap<PolicyKey, PolicyVerdict>,
+    /// The rules of tiers, until [`RuleSet::rank_tiers`] converts them to `ranked`.
+    tiered: TieredRules,
+    ranked: BTreeMap<PolicyKey, RuleMatches>,
     /// The CIDR rules that [`RuleSet::number_cidrs`] has not yet converted to BPF map entries.
     pub(super) by_address: AddressRules,
     blocks: BTreeMap<IpPrefix, BlockEntry>,
@@ -75,6 +80,8 @@ impl Default for RuleSet {
     fn default() -> Self {
         Self {
             rules: BTreeMap::new(),
+            tiered: TieredRules::default(),
+            ranked: BTreeMap::new(),
             by_address: AddressRules::default(),
             blocks: BTreeMap::new(),
             proxied: BTreeMap::new(),
@@ -90,14 +97,43 @@ impl RuleSet {
     /// Returns the rules of a pod that no policy restricts.
     pub(super) fn allowing_all() -> Self {
         let mut rules = Self::default();
-        rules.add(
-            PolicyKey {
-                kind: PeerKind::Any as u8,
-                ..PolicyKey::default()
-            },
-            PolicyVerdict::Allow,
-        );
+        rules.allow_by_default();
         rules
+    }
+
+    /// Allows the traffic that no rule denies. Call this after adding all other rules.
+    pub(super) fn allow_by_default(&mut self) {
+        let everything = PolicyKey {
+            kind: PeerKind::Any as u8,
+            ..PolicyKey::default()
+        };
+
+        // An allow rule without a tier would override the Baseline tier.
+        let has_baseline = self
+            .tiered
+            .iter()
+            .any(|(_, rule)| rule.tier == Tier::Baseline);
+        if has_baseline {
+            self.add_tiered(everything, DEFAULT_RULE);
+        } else {
+            self.add(everything, PolicyVerdict::Allow);
+        }
+    }
+
+    fn add_tiered(&mut self, key: PolicyKey, rule: TieredRule) {
+        self.tiered.add(key, rule);
+        self.note_form(key);
+    }
+
+    /// Converts the rules of tiers to BPF map entries. Returns `None` if they need too many ranks.
+    pub(super) fn rank_tiers(&mut self) -> Option<()> {
+        self.ranked = std::mem::take(&mut self.tiered).ranked()?;
+        Some(())
+    }
+
+    /// Returns the first rule of a tier with exactly this key, in a set that is not yet ranked.
+    pub(super) fn first_tiered(&self, key: &PolicyKey) -> Option<TieredRule> {
+        self.tiered.first(key)
     }
 
     /// Adds a rule. If an allow rule and a deny rule have the same key, the deny rule wins.
@@ -127,8 +163,8 @@ impl RuleSet {
 
     fn fingerprint(&self) -> Fingerprint {
         let mut fingerprint = Fingerprint::default();
-        for (key, verdict) in self.verdicts() {
-            fingerprint.add_rule(key, verdict);
+        for (key, entry) in self.entries() {
+            fingerprint.add_rule(key, entry);
         }
         for (cidr, entry) in &self.blocks {
             fingerprint.add_block(cidr_key(*cidr), *entry);
@@ -152,12 +188,11 @@ impl RuleSet {
     }
 
     /// Adds a rule. If `list` is given, the rule allows only requests that match these L7 rules.
-    pub(super) fn add_with(
-        &mut self,
-        key: PolicyKey,
-        verdict: PolicyVerdict,
-        list: Option<&RuleList>,
-    ) {
+    pub(super) fn add_with(&mut self, key: PolicyKey, verdict: Verdict, list: Option<&RuleList>) {
+        let verdict = match verdict {
+            Verdict::Tiered(rule) => return self.add_tiered(key, rule),
+            Verdict::Unordered(verdict) => verdict,
+        };
         let Some(list) = list else {
             return self.add(key, verdict);
         };
@@ -210,8 +245,26 @@ impl RuleSet {
         };
 
         dns_verdicts().next().map(|_| {
-            dns_verdicts().any(|(_, is_allowed)| is_allowed) || self.rules.iter().any(is_wider)
+            dns_verdicts().any(|(dns, is_allowed)| is_allowed || self.tiers_lift_l7_rules(dns))
+                || self.rules.iter().any(is_wider)
         })
+    }
+
+    /// Whether the L7 rules for the key `proxied` deny nothing, because the Admin tier accepts its
+    /// traffic, or because the pod is not isolated and so has a Baseline tier.
+    fn tiers_lift_l7_rules(&self, proxied: &PolicyKey) -> bool {
+        let mut matches = RuleMatches::NONE;
+        for (key, entry) in &self.ranked {
+            let has_peer = key.kind != PeerKind::Identity as u8 || key.peer == proxied.peer;
+            let has_port = key.protocol == 0
+                || (key.protocol == proxied.protocol
+                    && ports_of(key).contains(ports_of(proxied).start()));
+            if has_peer && has_port {
+                matches = matches.union(*entry);
+            }
+        }
+
+        matches.admin().has_action(RankedAction::Accept) || matches.baseline() != RankedRule::NONE
     }
 
     /// Returns the rules that the proxy needs, or `None` if the set has no L7 or mTLS rules.
@@ -232,11 +285,19 @@ impl RuleSet {
             .collect();
 
         let entries = self
-            .verdicts()
+            .entries()
             .filter(|(key, _)| overlaps_any(key, &ports))
-            .map(|(key, verdict)| (key_of(key), verdict, self.list_indexes(key, &lists)));
+            .map(|(key, entry)| (key_of(key), entry.verdict, self.list_indexes(key, &lists)));
         let mut entries: Vec<_> = entries.collect();
         entries.sort_by_key(|(key, ..)| *key);
+
+        let mut ranked: Vec<_> = self
+            .ranked
+            .iter()
+            .filter(|(key, _)| overlaps_any(key, &ports))
+            .map(|(key, matches)| (key_of(key), matches.0))
+            .collect();
+        ranked.sort_unstable();
 
         let selectors = self
             .selectors
@@ -245,6 +306,7 @@ impl RuleSet {
 
         Some(ProxyRuleSet {
             entries,
+            ranked,
             needs_certificate: !self.authenticated.is_empty(),
             selectors: selectors.collect(),
             lists: lists.iter().copied().cloned().collect(),
@@ -298,26 +360,39 @@ impl RuleSet {
         }
     }
 
-    /// Returns the keys that this rule set needs in the `POLICY` map, each with its encoded
-    /// verdict.
-    fn verdicts(&self) -> impl Iterator<Item = (&PolicyKey, u8)> {
-        let mtls_flag = |key| {
-            if self.authenticated.contains(key) {
-                PolicyEntry::AUTHENTICATION
-            } else {
-                0
-            }
-        };
-
-        let mtls_only_keys = self
-            .authenticated
-            .iter()
-            .filter(|key| !self.rules.contains_key(key));
+    /// Returns the entries that this rule set needs in the `POLICY` map.
+    fn entries(&self) -> impl Iterator<Item = (&PolicyKey, PolicyEntry)> {
         let rules = self
             .rules
             .iter()
-            .map(move |(key, verdict)| (key, self.with_proxy(key, *verdict) | mtls_flag(key)));
-        rules.chain(mtls_only_keys.map(|key| (key, PolicyEntry::AUTHENTICATION)))
+            .map(|(key, verdict)| (key, self.entry_with(key, self.with_proxy(key, *verdict))));
+
+        let mtls_keys = self.authenticated.iter();
+        let ranked_keys = self
+            .ranked
+            .keys()
+            .filter(|key| !self.authenticated.contains(key));
+        let other_keys = mtls_keys
+            .chain(ranked_keys)
+            .filter(|key| !self.rules.contains_key(key));
+        rules.chain(other_keys.map(|key| (key, self.entry_with(key, 0))))
+    }
+
+    fn entry(&self, key: &PolicyKey) -> PolicyEntry {
+        self.entry_with(key, self.verdict_of(key))
+    }
+
+    /// Returns the entry for a key. `verdict` has the bits of the rules without a tier.
+    fn entry_with(&self, key: &PolicyKey, mut verdict: u8) -> PolicyEntry {
+        if self.authenticated.contains(key) {
+            verdict |= PolicyEntry::AUTHENTICATION;
+        }
+
+        let ranked = self.ranked.get(key).copied().unwrap_or_default();
+        PolicyEntry {
+            verdict,
+            ..ranked.into()
+        }
     }
 
     fn verdict_of(&self, key: &PolicyKey) -> u8 {
@@ -345,23 +420,26 @@ impl RuleSet {
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &PolicyKey> {
-        self.rules.keys()
+        self.rules.keys().chain(self.ranked.keys())
     }
 
-    /// Returns the number of allow and deny rules plus the number of mTLS requirements.
+    /// Returns the number of rules of all kinds plus the number of mTLS requirements.
     pub(super) fn len(&self) -> usize {
-        self.rules.len() + self.authenticated.len()
+        self.rules.len() + self.tiered.len() + self.ranked.len() + self.authenticated.len()
     }
 
     pub(super) fn extend(&mut self, other: &Self) {
         for (key, verdict) in &other.rules {
             let proxied = other.proxied.get(key);
             for list in proxied.iter().flat_map(|proxied| &proxied.lists) {
-                self.add_with(*key, *verdict, Some(list));
+                self.add_with(*key, Verdict::Unordered(*verdict), Some(list));
             }
             if proxied.is_none_or(|proxied| proxied.allows_all) {
                 self.add(*key, *verdict);
             }
+        }
+        for (key, rule) in other.tiered.iter() {
+            self.add_tiered(key, rule);
         }
         for key in &other.authenticated {
             self.authenticate(*key);
@@ -404,7 +482,7 @@ impl RuleSet {
     /// Hashes the rules, CIDRs and L7 rules of the set. The hash is the preferred ID of the set.
     fn hash(&self) -> u32 {
         let mut bytes: Vec<u8> = Vec::new();
-        for (key, verdict) in self.verdicts() {
+        for (key, entry) in self.entries() {
             let PolicyKey {
                 set: _,
                 peer,
@@ -416,7 +494,10 @@ impl RuleSet {
             } = *key;
             bytes.extend(peer.to_be_bytes());
             bytes.extend(port);
-            bytes.extend([protocol, kind, port_prefix_len, verdict]);
+            bytes.extend([protocol, kind, port_prefix_len, entry.verdict]);
+            if RuleMatches::from(entry).has_tiers() {
+                bytes.extend(entry.tiers);
+            }
         }
 
         for (cidr, entry) in &self.blocks {
@@ -462,9 +543,9 @@ fn overlaps_any(key: &PolicyKey, prefixes: &BTreeSet<(u8, (u16, u16))>) -> bool 
 struct Fingerprint(u64);
 
 impl Fingerprint {
-    fn add_rule(&mut self, key: &PolicyKey, verdict: u8) {
+    fn add_rule(&mut self, key: &PolicyKey, entry: PolicyEntry) {
         let set = PolicySet::default();
-        self.add((PolicyKey { set, ..*key }, verdict));
+        self.add((PolicyKey { set, ..*key }, entry.verdict, entry.tiers));
     }
 
     fn add_block(&mut self, range: CidrKey, entry: BlockEntry) {
@@ -492,10 +573,7 @@ impl RuleSets {
     pub(super) fn inheriting(actual: &MapContents) -> Self {
         let mut inherited: BTreeMap<PolicySet, Fingerprint> = BTreeMap::new();
         for (key, entry) in &actual.policy {
-            inherited
-                .entry(key.set)
-                .or_default()
-                .add_rule(key, entry.verdict);
+            inherited.entry(key.set).or_default().add_rule(key, *entry);
         }
         for (key, entry) in &actual.ip_blocks {
             inherited
@@ -539,10 +617,8 @@ impl RuleSets {
             ..*key
         };
 
-        Some(PolicyEntry {
-            verdict: rule_set.with_proxy(&key, rule_set.get(&key)?),
-            reserved: [0; 3],
-        })
+        let entry = rule_set.entry(&key);
+        (entry != PolicyEntry::default()).then_some(entry)
     }
 
     /// Assigns an ID to each of the given sets of policy rules, and forgets all other sets.
@@ -609,13 +685,9 @@ impl RuleSets {
     /// Returns the BPF map entries for all rule sets that are in use.
     pub(super) fn entries(&self) -> RuleMaps {
         let entries = self.ids.iter().flat_map(|(rule_set, set)| {
-            rule_set.verdicts().map(|(key, verdict)| {
-                let entry = PolicyEntry {
-                    verdict,
-                    reserved: [0; 3],
-                };
-                (PolicyKey { set: *set, ..*key }, entry)
-            })
+            rule_set
+                .entries()
+                .map(|(key, entry)| (PolicyKey { set: *set, ..*key }, entry))
         });
         let blocks = self.ids.iter().flat_map(|(rule_set, set)| {
             rule_set

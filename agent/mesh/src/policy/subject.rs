@@ -11,7 +11,7 @@ use landbridge_kvstore_schema::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::name::CLUSTERWIDE;
+use super::name::PolicyName;
 
 /// The pod selector of a policy record, which may be decodable even if the rules are not.
 #[derive(Serialize, Deserialize)]
@@ -27,18 +27,14 @@ pub(super) fn of_unreadable(name: &NamespacedName, key: &str, value: &[u8]) -> S
         return subject;
     }
 
-    // In a policy's store key, the namespace may be followed by a dot and a rule number or policy
-    // kind. Strip that suffix. Namespace names themselves cannot contain a dot.
-    let namespace = match name.namespace.as_str().split_once('.') {
-        Some((CLUSTERWIDE, _)) => return Selector::default(),
-        Some((namespace, _)) => namespace,
-        None => name.namespace.as_str(),
+    let Some(namespace) = PolicyName::of_record(name).namespace else {
+        return Selector::default();
     };
     let key = LabelKey {
         source: Some("k8s".to_owned()),
         key: NAMESPACE_LABEL.to_owned(),
     };
-    let values = vec![namespace.to_owned()];
+    let values = vec![namespace];
     Selector {
         expressions: vec![LabelExpression {
             key,

@@ -18,6 +18,7 @@ use proptest::sample::select;
 
 use super::fixture::*;
 use super::policy::{PodLabels, any_policy, full_labels, longest_match, map_allows_at};
+use super::tiers::any_tiered_policy;
 use super::trace::question;
 use crate::{BackendEvents, BalancedServices, Destination, MapContents, Mesh, PodRecords};
 
@@ -403,9 +404,10 @@ fn any_policy_with_records() -> impl Strategy<Value = Policy> {
         6,
     );
 
-    (any_policy(), extras, any::<bool>()).prop_map(|(mut policy, extras, default_allow)| {
+    let policy = prop_oneof![any_policy(), any_tiered_policy()];
+    (policy, extras, any::<bool>()).prop_map(|(mut policy, extras, default_allow)| {
         policy.pod_labels.insert(INDEX_LABEL.to_owned());
-        policy.egress_default_allow = default_allow;
+        policy.egress_default_allow |= default_allow;
 
         let rules = policy
             .egress
@@ -633,7 +635,7 @@ fn a_new_policy_and_the_changes_behind_it_wait_for_its_pods() {
 fn a_change_waits_only_behind_changes_that_may_concern_the_same_pods() {
     const SHOP: &str = "shop";
     const BANK: &str = "bank";
-    const CLUSTER: &str = "clusterwide.0";
+    const CLUSTER: &str = "clusterwide.spec-1";
 
     // Each row has the scope of a policy that lacks its pods, the scopes of the later changes, and
     // whether the last of these changes and a new pod in `shop` have to wait.

@@ -6,8 +6,9 @@ use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{
     Address, BlockEntry, CidrKey, Endpoint, KeyForms, PeerKind, PolicyKey, PolicySet,
-    PolicyVerdict, identity as reserved,
+    PolicyVerdict, RuleMatches, identity as reserved,
 };
+use landbridge_bpf_verdict::policy::apply_tiers;
 use landbridge_kvstore_schema::{
     CLUSTER_LABEL, Entity, IcmpType, IpPrefix, LabelExpression, LabelOperator, LandbridgeRecord,
     LocalPod, LocalService, Policy, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector,
@@ -279,7 +280,8 @@ pub(crate) fn naive_is_peer(wanted: &PolicyPeer, peer: Peer) -> bool {
                 [] => true,
                 [only] => {
                     only.key.key == CLUSTER_LABEL
-                        && matches!(only.operator, LabelOperator::In | LabelOperator::Exists)
+                        && only.operator != LabelOperator::DoesNotExist
+                        && only.key.source.as_deref() != Some("container")
                         && naive_selects(selector, &full_labels(cluster, (None, None)))
                 }
                 _ => false,
@@ -409,11 +411,8 @@ pub(crate) fn map_allows_at(
             .contains(&port.into());
         key.set == set && is_peer && (key.protocol == 0 || key.protocol == protocol && is_port)
     });
-    let verdicts: Vec<u8> = matching.map(|(_, entry)| entry.verdict).collect();
-    !verdicts.is_empty()
-        && verdicts
-            .iter()
-            .all(|verdict| *verdict == PolicyVerdict::Allow as u8)
+    let entries = matching.map(|(_, entry)| RuleMatches::from(*entry));
+    apply_tiers(entries.fold(RuleMatches::NONE, RuleMatches::union)) == PolicyVerdict::Allow as u8
 }
 
 /// A mesh with two pods on this node, which have identities 0 and 1 of cluster a.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use landbridge_bpf_maps::{
     Address, BlockEntry, Direction, Endpoint, IpcacheEntry, NodeEntry, NodeNumber, PolicyKey,
-    PolicySet, Reason, ServiceKey,
+    PolicySet, Reason, RuleMatches, ServiceKey,
 };
 use landbridge_bpf_verdict::{Flow, Ipcache, Rules};
 use landbridge_kvstore_schema::{
@@ -28,8 +28,8 @@ use crate::{
 const NAMESPACE: &str = "io.kubernetes.pod.namespace";
 
 impl Rules for MapContents {
-    fn verdict(&self, key: &PolicyKey) -> u8 {
-        self.policy.get(key).map_or(0, |entry| entry.verdict)
+    fn verdict(&self, key: &PolicyKey) -> RuleMatches {
+        self.policy.get(key).copied().unwrap_or_default().into()
     }
 }
 
@@ -98,7 +98,7 @@ fn arrival(peer: Peer, desired: &MapContents) -> Arrival {
     }
 }
 
-fn identities(labels: &[PodLabels]) -> Vec<(&'static str, u32, PodLabels)> {
+pub(super) fn identities(labels: &[PodLabels]) -> Vec<(&'static str, u32, PodLabels)> {
     IDENTITIES
         .iter()
         .zip(labels)
@@ -106,7 +106,7 @@ fn identities(labels: &[PodLabels]) -> Vec<(&'static str, u32, PodLabels)> {
         .collect()
 }
 
-fn peers(identities: &[(&'static str, u32, PodLabels)]) -> Vec<Peer> {
+pub(super) fn peers(identities: &[(&'static str, u32, PodLabels)]) -> Vec<Peer> {
     let pods = identities
         .iter()
         .skip(1)
@@ -183,7 +183,7 @@ fn published(rule: &MissingRule) -> Policy {
 }
 
 /// The mesh of [`mesh_with`], with the addresses of all pods.
-fn mesh_of(identities: &[(&'static str, u32, PodLabels)], policies: &[Policy]) -> Mesh {
+pub(super) fn mesh_of(identities: &[(&'static str, u32, PodLabels)], policies: &[Policy]) -> Mesh {
     let mut mesh = mesh_with(identities, policies);
     for (cluster, index, labels) in &identities[2..] {
         let node = if *cluster == "a" {
@@ -202,7 +202,13 @@ fn mesh_of(identities: &[(&'static str, u32, PodLabels)], policies: &[Policy]) -
 }
 
 /// Both directions between the pod `shop/p0` and a peer.
-fn follow(mesh: &Mesh, desired: &MapContents, peer: Peer, protocol: u8, port: u16) -> [Step; 2] {
+pub(super) fn follow(
+    mesh: &Mesh,
+    desired: &MapContents,
+    peer: Peer,
+    protocol: u8,
+    port: u16,
+) -> [Step; 2] {
     let to = Question {
         protocol,
         ..question("shop/p0", Destination::Address(peer.address()), port)

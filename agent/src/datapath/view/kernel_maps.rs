@@ -7,7 +7,7 @@ use landbridge_agent_mesh::{LiveMaps, ServiceSpec};
 use landbridge_bpf_loader::{DatapathError, DatapathMaps, MapError};
 use landbridge_bpf_maps::{
     Address, BlockEntry, Direction, Endpoint, IpcacheEntry, NodeAddress, NodeEntry, NodeNumber,
-    PolicyKey, PolicySet, ServiceKey,
+    PolicyKey, PolicySet, RuleMatches, ServiceKey,
 };
 use landbridge_bpf_verdict::{Flow, Ipcache, Rules};
 
@@ -45,9 +45,9 @@ impl<'a> KernelMaps<'a> {
 }
 
 impl Rules for KernelMaps<'_> {
-    fn verdict(&self, key: &PolicyKey) -> u8 {
-        self.read(self.maps.find_rule(key))
-            .map_or(0, |entry| entry.verdict)
+    fn verdict(&self, key: &PolicyKey) -> RuleMatches {
+        let entry = self.read(self.maps.find_rule(key));
+        entry.unwrap_or_default().into()
     }
 }
 

@@ -16,7 +16,8 @@ use landbridge_api::maps::{
 use landbridge_bpf_loader::{MapError, ProxyMaps};
 use landbridge_bpf_maps::{
     Address, Algorithm, ConnectionEntry, ConnectionKey, Direction, Endpoint, IpcacheEntry,
-    PolicyKey, PolicySet, PolicyVerdict, ServiceKey, ServiceSettings, identity,
+    PolicyKey, PolicySet, PolicyVerdict, RankedAction, RankedRule, RuleMatches, ServiceKey,
+    ServiceSettings, identity,
 };
 use landbridge_bpf_verdict::conntrack::to_nanoseconds;
 use landbridge_kvstore_schema::{IpPrefix, NamespacedName};
@@ -293,15 +294,11 @@ impl NodeState<'_> {
             let Some(rule) = self.datapath.live_maps().find_rule(key)? else {
                 continue;
             };
-            let verdict = match rule.verdict {
-                verdict if verdict == PolicyVerdict::Deny as u8 => "deny",
-                verdict if verdict == PolicyVerdict::Allow as u8 => "allow",
-                _ => "proxy",
-            };
+            let verdict = verdicts(rule.into());
 
             for peer in peers(self.mesh, ranges, key) {
                 rules.add(|| Rule {
-                    verdict: verdict.to_owned(),
+                    verdict: verdict.clone(),
                     peer,
                     peer_id: key.peer,
                     ports: ports(key),
@@ -543,4 +540,37 @@ fn connection(
         state: state.to_owned(),
         expires_seconds,
     }
+}
+
+/// Describes the rules of one policy map entry in their order of evaluation, such as
+/// `admin 2 pass, allow`. The number is the rank within the tier, where the lowest match decides.
+fn verdicts(entry: RuleMatches) -> String {
+    let of_tier = |tier: &str, rule: RankedRule| {
+        let actions = [
+            (RankedAction::Accept, "accept"),
+            (RankedAction::Deny, "deny"),
+            (RankedAction::Pass, "pass"),
+        ];
+        let (_, action) = actions
+            .into_iter()
+            .find(|(action, _)| rule.has_action(*action))?;
+        Some(format!("{tier} {} {action}", rule.rank()))
+    };
+    let unordered = match entry.verdict() {
+        0 => None,
+        verdict if verdict == PolicyVerdict::Deny as u8 => Some("deny"),
+        verdict if verdict == PolicyVerdict::Allow as u8 => Some("allow"),
+        _ => Some("proxy"),
+    };
+
+    let verdicts = [
+        of_tier("admin", entry.admin()),
+        unordered.map(str::to_owned),
+        of_tier("baseline", entry.baseline()),
+    ];
+    verdicts
+        .into_iter()
+        .flatten()
+        .collect::<Vec<_>>()
+        .join(", ")
 }

@@ -11,7 +11,7 @@ use aya_ebpf::{
 use landbridge_bpf_maps::{
     Address, BlockEntry, BlockKey, Direction, ENCRYPTED_LEN, Endpoint, IpcacheEntry, IpcacheLine,
     NODE_ADDRESSES_LEN, NODES_LEN, NodeAddress, NodeEntry, NodeNumber, PolicyEntry, PolicyKey,
-    PolicySet, Reason, identity,
+    PolicySet, Reason, RuleMatches, identity,
 };
 use landbridge_bpf_verdict::{
     Flow, Ipcache, PolicyQuery, Rules, identity as addresses,
@@ -134,9 +134,14 @@ impl Ipcache for Maps {
 
 impl Rules for Maps {
     #[inline(always)]
-    fn verdict(&self, key: &PolicyKey) -> u8 {
+    fn verdict(&self, key: &PolicyKey) -> RuleMatches {
         // SAFETY: policy map entries are only replaced as a whole, never modified in place.
-        unsafe { POLICY.get(key) }.map_or(0, |entry| entry.verdict)
+        unsafe { POLICY.get(key) }.map_or(RuleMatches::NONE, |entry| (*entry).into())
+    }
+
+    #[inline(always)]
+    fn union(&self, earlier: RuleMatches, found: RuleMatches) -> RuleMatches {
+        RuleMatches(union_global(earlier.0, found.0) as u32)
     }
 
     #[inline(always)]
@@ -145,13 +150,13 @@ impl Rules for Maps {
     }
 
     #[inline(always)]
-    fn range_verdict(&self, key: &PolicyKey, bits: u8) -> u8 {
-        range_verdict_global(key, u32::from(bits)) as u8
+    fn range_verdict(&self, key: &PolicyKey, bits: u8) -> RuleMatches {
+        RuleMatches(range_verdict_global(key, u32::from(bits)) as u32)
     }
 
     #[inline(always)]
-    fn range_verdicts(&self, query: &PolicyQuery, kind: u8) -> u8 {
-        range_verdicts_global(query, u32::from(kind)) as u8
+    fn range_verdicts(&self, query: &PolicyQuery, kind: u8) -> RuleMatches {
+        RuleMatches(range_verdicts_global(query, u32::from(kind)) as u32)
     }
 
     #[inline(always)]
@@ -160,8 +165,8 @@ impl Rules for Maps {
     }
 
     #[inline(always)]
-    fn verdicts(&self, query: &PolicyQuery) -> u8 {
-        verdicts_global(query) as u8
+    fn verdicts(&self, query: &PolicyQuery, kind: u8) -> RuleMatches {
+        RuleMatches(verdicts_global(query, u32::from(kind)) as u32)
     }
 }
 
@@ -206,23 +211,31 @@ pub extern "C" fn matching_global(
     .into()
 }
 
-/// Returns a bitmask of the verdicts of the policy rules that match a packet, leaving out rules
-/// with a port range.
+/// Combines two [`RuleMatches`]. If the comparisons were inlined after each lookup, they would
+/// multiply the paths that the verifier has to check.
 #[unsafe(no_mangle)]
 #[inline(never)]
-pub extern "C" fn verdicts_global(query: *const PolicyQuery) -> u64 {
-    // SAFETY: the verifier only allows null or a valid pointer.
-    unsafe { query.as_ref() }.map_or(0, |query| u64::from(verdicts(&Maps, query)))
+pub extern "C" fn union_global(earlier: u32, found: u32) -> u64 {
+    RuleMatches(earlier).union(RuleMatches(found)).0.into()
 }
 
-/// Returns a bitmask of the verdicts of the port range rules that match a packet. `kind` limits the
+/// Returns the [`RuleMatches`] of the policy rules that match a packet, leaving out rules with a
+/// port range. `kind` limits the lookup to one kind of peer selector.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn verdicts_global(query: *const PolicyQuery, kind: u32) -> u64 {
+    // SAFETY: the verifier only allows null or a valid pointer.
+    unsafe { query.as_ref() }.map_or(0, |query| u64::from(verdicts(&Maps, query, kind as u8).0))
+}
+
+/// Returns the [`RuleMatches`] of the port range rules that match a packet. `kind` limits the
 /// lookup to one kind of peer selector, such as a specific identity or any peer.
 #[unsafe(no_mangle)]
 #[inline(never)]
 pub extern "C" fn range_verdicts_global(query: *const PolicyQuery, kind: u32) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
     unsafe { query.as_ref() }.map_or(0, |query| {
-        u64::from(range_verdicts(&Maps, query, kind as u8))
+        u64::from(range_verdicts(&Maps, query, kind as u8).0)
     })
 }
 
@@ -232,7 +245,7 @@ pub extern "C" fn range_verdicts_global(query: *const PolicyQuery, kind: u32) ->
 #[inline(never)]
 pub extern "C" fn range_verdict_global(key: *const PolicyKey, bits: u32) -> u64 {
     // SAFETY: the verifier guarantees that pointer arguments are null or valid.
-    unsafe { key.as_ref() }.map_or(0, |key| u64::from(range_verdict(&Maps, key, bits as u8)))
+    unsafe { key.as_ref() }.map_or(0, |key| u64::from(range_verdict(&Maps, key, bits as u8).0))
 }
 
 /// Checks that a tunnel packet is not spoofed. Returns the drop reason in the lower 32 bits, or the

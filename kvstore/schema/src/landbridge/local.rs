@@ -39,7 +39,8 @@ pub use load_balancing::{
 pub use pod::{HostPort, LocalPod, RateLimits};
 pub use policy::{
     DnsRule, Entity, IcmpType, LabelExpression, LabelKey, LabelOperator, PeerReference, Policy,
-    PolicyPeer, PolicyPort, PolicyRule, PortName, Selector, ServiceName, WholeClusters,
+    PolicyPeer, PolicyPort, PolicyRule, PortName, Selector, ServiceName, Tier, TierAction,
+    TieredRule, WholeClusters,
 };
 pub use prefilter::PrefilterRecord;
 pub use route::{

@@ -375,12 +375,17 @@ fn any_rule(random: &mut Rng) -> (PolicyKey, PolicyEntry) {
         port_prefix_len,
         reserved: [0; 3],
     };
+    let mut tiers = [0; 3];
+    if random.u8(..4) == 0 {
+        random.fill(&mut tiers);
+    }
+
     // The model has no proxy.
     (
         key,
         PolicyEntry {
             verdict: verdict & !(PolicyEntry::PROXY | PolicyEntry::AUTHENTICATION),
-            ..PolicyEntry::default()
+            tiers,
         },
     )
 }

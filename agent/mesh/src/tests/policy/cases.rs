@@ -91,7 +91,7 @@ fn selectors_for_whole_clusters_need_one_rule_each() {
         ),
         (
             of(LabelOperator::NotIn, &["a", "b"]),
-            vec![(PeerKind::Identity as u8, identity("c", 0))],
+            vec![(PeerKind::Cluster as u8, 3)],
         ),
         (of(LabelOperator::DoesNotExist, &[]), vec![]),
     ] {

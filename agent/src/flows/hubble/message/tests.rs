@@ -25,9 +25,8 @@ fn a_drop_has_its_reason_and_the_policies() {
         rule: 1,
     };
     let answer = PolicyExplanation {
-        verdict: None,
         policies: vec![policy],
-        precision: PolicyMatch::None,
+        ..PolicyExplanation::default()
     };
     let mut flow = Flow {
         verdict: Verdict::Dropped,

@@ -74,8 +74,18 @@ pub struct Policy {
 #[serde(rename_all = "camelCase")]
 pub struct PolicyRule {
     /// Deny matching traffic. Deny rules take precedence over allow rules.
+    ///
+    /// A rule with the action [`TierAction::Pass`] sets this too, so that everything that cannot
+    /// evaluate the rule exactly fails closed.
     #[serde(default)]
     pub deny: bool,
+    /// The action of a rule of a `ClusterNetworkPolicy`, and its place in the order of evaluation.
+    /// Such a rule has no L7, DNS or mTLS rules.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tiered: Option<TieredRule>,
+    /// The name that the author has given to a rule of a `ClusterNetworkPolicy`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
     /// The sources or destinations that the policy rule matches. `None` matches all of them, and an
     /// empty list matches none.
     #[serde(default)]
@@ -118,8 +128,59 @@ pub struct PolicyRule {
     pub references: Vec<PeerReference>,
 }
 
-/// Serializes rules with [`PolicyRule::layer7`] or mTLS so that older agents do not see them. Those
-/// agents would ignore the restrictions, and so allow too much traffic.
+/// Where a rule of a `ClusterNetworkPolicy` is evaluated, and what it does. Rules sort in their order
+/// of evaluation (Network Policy API v0.3.1, `ClusterNetworkPolicySpec`).
+///
+/// The API leaves open which of two policies with the same priority applies. Here, their rules take
+/// turns, and the stricter action goes first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct TieredRule {
+    pub tier: Tier,
+    /// The priority of the policy, from 0 to 1000.
+    pub priority: u16,
+    /// The position among the policy's rules for the same direction, counted from 1.
+    pub number: u16,
+    pub action: TierAction,
+}
+
+/// When a `ClusterNetworkPolicy` is evaluated, relative to all other kinds of policies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub enum Tier {
+    /// Before them.
+    Admin,
+    /// After them, and only for pods that they do not isolate.
+    Baseline,
+}
+
+/// The action of a rule of a `ClusterNetworkPolicy`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub enum TierAction {
+    Deny,
+    /// Skips the remaining rules of the tier.
+    Pass,
+    Accept,
+}
+
+impl TieredRule {
+    /// Returns the rule that applies to peers of which it is unknown whether this rule matches
+    /// them. Both passing and not passing could allow too much, so such peers are denied.
+    #[must_use]
+    pub const fn failing_closed(self) -> Self {
+        Self {
+            action: TierAction::Deny,
+            ..self
+        }
+    }
+}
+
+impl fmt::Display for Tier {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Debug::fmt(self, f)
+    }
+}
+
+/// Serializes allow rules with [`PolicyRule::layer7`], mTLS or a tier so that older agents do not see
+/// them. Those agents would ignore the restrictions, and so allow too much traffic.
 mod stored {
     use std::borrow::Cow;
 
@@ -135,6 +196,8 @@ mod stored {
         proxied: Option<Cow<'a, PolicyRule>>,
         #[serde(default, skip_serializing_if = "Option::is_none")]
         authenticated: Option<Cow<'a, PolicyRule>>,
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        accepting: Option<Cow<'a, PolicyRule>>,
     }
 
     impl<'a> Rule<'a> {
@@ -145,11 +208,14 @@ mod stored {
                 plain: Cow::Borrowed(placeholder),
                 proxied: None,
                 authenticated: None,
+                accepting: None,
             };
             if rule.requires_mtls {
                 stored_rule.authenticated = Some(Cow::Borrowed(rule));
             } else if rule.layer7.is_some() {
                 stored_rule.proxied = Some(Cow::Borrowed(rule));
+            } else if rule.tiered.is_some() && !rule.deny {
+                stored_rule.accepting = Some(Cow::Borrowed(rule));
             } else {
                 stored_rule.plain = Cow::Borrowed(rule);
             }
@@ -187,6 +253,7 @@ mod stored {
                 .map(|rule| {
                     rule.authenticated
                         .or(rule.proxied)
+                        .or(rule.accepting)
                         .unwrap_or(rule.plain)
                         .into_owned()
                 })
@@ -424,7 +491,8 @@ impl Selector {
         match expression.operator {
             LabelOperator::Exists => Some(WholeClusters::All),
             LabelOperator::In => Some(WholeClusters::Named(&expression.values)),
-            LabelOperator::NotIn | LabelOperator::DoesNotExist => None,
+            LabelOperator::NotIn => Some(WholeClusters::AllExcept(&expression.values)),
+            LabelOperator::DoesNotExist => None,
         }
     }
 }
@@ -434,6 +502,7 @@ impl Selector {
 pub enum WholeClusters<'a> {
     All,
     Named(&'a [String]),
+    AllExcept(&'a [String]),
 }
 
 /// A single requirement in a label selector, consisting of a key, an operator and values.
@@ -531,6 +600,12 @@ impl Policy {
 
     pub fn prefix() -> KeyPrefix {
         folder(Area::Local, FOLDER)
+    }
+
+    /// Returns the tier of a `ClusterNetworkPolicy` that has rules, and `None` for other policies.
+    pub fn tier(&self) -> Option<Tier> {
+        let first_rule = self.ingress.iter().chain(&self.egress).flatten().next()?;
+        Some(first_rule.tiered?.tier)
     }
 }
 

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 
 use landbridge_bpf_maps::{
     Address, BlockEntry, ConnectionKey, Direction, Endpoint, Exemption, FragmentKey, FragmentPorts,
-    IpcacheEntry, NodeEntry, NodeNumber, PolicyKey, PolicySet, Proxy, Reason, ServiceKey, identity,
+    IpcacheEntry, NodeEntry, NodeNumber, PolicyKey, PolicySet, Proxy, Reason, RuleMatches,
+    ServiceKey, identity,
 };
 use landbridge_bpf_verdict::packet::{IcmpKind, protocol, tcp};
 use landbridge_bpf_verdict::{
@@ -66,7 +67,7 @@ pub(super) enum Route {
 struct ForNewConnection<'a, M>(&'a M);
 
 impl<M: LiveMaps> Rules for ForNewConnection<'_, M> {
-    fn verdict(&self, key: &PolicyKey) -> u8 {
+    fn verdict(&self, key: &PolicyKey) -> RuleMatches {
         self.0.verdict(key)
     }
 }

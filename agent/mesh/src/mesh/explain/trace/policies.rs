@@ -6,11 +6,11 @@ use std::net::IpAddr;
 use landbridge_bpf_maps::{Direction, Endpoint, Reason, identity};
 use landbridge_bpf_verdict::identity::is_cluster_only;
 use landbridge_bpf_verdict::packet::protocol::{SCTP, TCP, UDP};
-use landbridge_kvstore_schema::{CLUSTER_LABEL, LabelExpression, Labels, NamespacedName};
+use landbridge_kvstore_schema::{CLUSTER_LABEL, LabelExpression, Labels, NamespacedName, Tier};
 
 use super::{FirstPacket, LiveMaps, Obstacle, Step, StepKind};
 use crate::policy::{HOST, NAMESPACE_LABEL, is_of_namespace, port_text};
-use crate::{Mesh, PolicyLookup, PolicyName};
+use crate::{DecidingRule, Mesh, PolicyExplanation, PolicyLookup, PolicyName};
 
 /// A rule that would allow a connection. It selects only pods that policies already restrict, so
 /// that adding it does not isolate any other pod.
@@ -134,9 +134,14 @@ impl Mesh {
             port: packet.port.to_be_bytes(),
         };
         let explanation = self.explain_policy(&lookup);
-        let policies = explanation.map_or_default(|explanation| explanation.policies);
+        let is_selected = explanation.is_some();
+        let explanation = explanation.unwrap_or_default();
 
-        let names = list(&policies);
+        let names = deciders(&explanation);
+        let passed_on = explanation
+            .passed_by
+            .as_ref()
+            .map_or_default(|rule| format!("; {rule} has passed it on"));
         let is_from_node = direction == Direction::Ingress && peer == identity::HOST;
         let subject = self.subject_name(pod);
         match packet.check(maps, endpoint, direction, peer, self.identity_bits()) {
@@ -148,16 +153,20 @@ impl Mesh {
                 kind,
                 format!("{names} deny it, but audit mode lets it through"),
             ),
-            Ok(_) if policies.is_empty() => Step::passed(
+            Ok(_) if !is_selected => Step::passed(
                 kind,
                 format!("no policy restricts {} of {subject}", kind.name()),
             ),
-            Ok(_) => Step::passed(kind, format!("allowed by {names}")),
+            Ok(_) if explanation.verdict.is_none() => Step::passed(
+                kind,
+                format!("allowed, because no rule denies it{passed_on}"),
+            ),
+            Ok(_) => Step::passed(kind, format!("allowed by {names}{passed_on}")),
             Err(reason) => {
-                let (text, obstacle) = self.denial(pod, &lookup, reason, policies);
+                let (text, obstacle) = self.denial(pod, &lookup, reason, explanation);
                 Step {
                     kind,
-                    text,
+                    text: text + &passed_on,
                     obstacle: Some(obstacle),
                 }
             }
@@ -249,17 +258,26 @@ impl Mesh {
         pod: &NamespacedName,
         lookup: &PolicyLookup,
         reason: Reason,
-        policies: Vec<PolicyName>,
+        explanation: PolicyExplanation,
     ) -> (String, Obstacle) {
         let local = &self.local.cluster;
         let subject = self.subject_name(pod);
-        let names = list(&policies);
+        let names = deciders(&explanation);
+        let policies = explanation.policies;
         let obstacle = |policies: Vec<PolicyName>, advice: String| Obstacle {
             reason: Some(reason),
             policies,
             advice,
             ..Obstacle::default()
         };
+
+        // Only pods have certificates, whichever rule allows the connection.
+        if reason == Reason::AUTHENTICATION_REQUIRED {
+            let advice = format!("select only pods in the authentication rules of cluster {local}");
+            let text =
+                format!("{subject} requires mTLS at this port, and only pods have certificates");
+            return (text, obstacle(policies, advice));
+        }
 
         if policies.is_empty() {
             let text =
@@ -294,18 +312,16 @@ impl Mesh {
             return (text, obstacle(policies, advice));
         }
 
+        if let Some(rule) = &explanation.decided_by {
+            let (text, advice) = self.denial_by_tier(rule, pod);
+            return (text, obstacle(policies, advice));
+        }
+
         if reason == Reason::POLICY_DENIED_BY_DENYLIST {
             let advice = format!(
                 "a deny rule takes precedence over all other rules: change {names} in cluster {local}"
             );
             return (format!("denied by {names}"), obstacle(policies, advice));
-        }
-
-        if reason == Reason::AUTHENTICATION_REQUIRED {
-            let advice = format!("select only pods in the authentication rules of cluster {local}");
-            let text =
-                format!("{subject} requires mTLS at this port, and only pods have certificates");
-            return (text, obstacle(policies, advice));
         }
 
         let peer_address = IpAddr::from(lookup.peer_address);
@@ -321,6 +337,28 @@ impl Mesh {
         }
 
         self.default_denial(pod, lookup, reason, policies)
+    }
+
+    /// Returns an explanation and advice for a connection that a `ClusterNetworkPolicy` denies.
+    fn denial_by_tier(&self, rule: &DecidingRule, pod: &NamespacedName) -> (String, String) {
+        let local = &self.local.cluster;
+        if rule.fails_closed {
+            let text = format!(
+                "denied by {rule}, because the node lacks the records to tell whether the rule passes it"
+            );
+            return (text, format!("clusterctl status {local}"));
+        }
+
+        let policy = &rule.policy.name;
+        let advice = match rule.tier {
+            Tier::Admin => format!(
+                "no policy of a namespace can override the Admin tier: add an Accept or Pass rule before this rule of {policy} in cluster {local}"
+            ),
+            Tier::Baseline => format!(
+                "a NetworkPolicy that selects {pod} replaces the Baseline tier: write one, or change {policy} in cluster {local}"
+            ),
+        };
+        (format!("denied by {rule}"), advice)
     }
 
     /// Returns an explanation and advice if the `policies` of `pod` deny a remote pod, and the store
@@ -454,6 +492,14 @@ fn own_labels(labels: &Labels) -> BTreeMap<String, String> {
     pod_labels
         .map(|label| (label.key().to_owned(), label.value().to_owned()))
         .collect()
+}
+
+/// Names the rule or the policies that have decided about a connection.
+fn deciders(explanation: &PolicyExplanation) -> String {
+    match &explanation.decided_by {
+        Some(rule) => rule.to_string(),
+        None => list(&explanation.policies),
+    }
 }
 
 fn list(policies: &[PolicyName]) -> String {
