@@ -15,7 +15,7 @@ use std::collections::BTreeSet;
 
 use landbridge_checks::{self as checks, Check};
 use landbridge_kvstore_schema::{
-    CLUSTER_LABEL, ClusterName, HttpRule, IpPrefix, Layer7Rules, PolicyPeer, Selector,
+    CLUSTER_LABEL, ClusterName, HttpRule, IpPrefix, Layer7Rules, PolicyPeer, Selector, TierAction,
 };
 
 pub use response::{lint_files, lint_manifests};
@@ -174,8 +174,15 @@ impl Linter<'_> {
         }
 
         if !self.facts.workloads.are_unknown {
+            let denies_in_all_clusters = rule
+                .tiered()
+                .is_some_and(|rule| rule.action == TierAction::Deny);
             for peer in &rule.peers {
-                self.peer(spec, rule, peer);
+                if denies_in_all_clusters {
+                    self.denied_peer(spec, rule, peer);
+                } else {
+                    self.peer(spec, rule, peer);
+                }
             }
         }
         self.http_rules(rule);
@@ -245,14 +252,7 @@ impl Linter<'_> {
         } else {
             // The selector matches local pods but misses similar pods in other clusters. Report
             // that only if the server pods back a global service, whose connections cross clusters.
-            let servers: Vec<&Workload> = match rule.direction {
-                Direction::Ingress => workloads.selected_by(&spec.subject).collect(),
-                Direction::Egress => local_workloads,
-            };
-            let Some(service) = servers
-                .iter()
-                .find_map(|workload| workload.global_service.as_ref())
-            else {
+            let Some(service) = self.global_service(spec, rule, local_workloads) else {
                 return;
             };
             format!(
@@ -270,6 +270,65 @@ impl Linter<'_> {
             &checks::POLICY_CLUSTERS,
             format!("{message}; {advice}"),
         );
+    }
+
+    /// Reports a `Deny` rule of a `ClusterNetworkPolicy` that selects no pod. Also reports one that
+    /// exempts pods of this cluster, and so probably denies the same pods of other clusters by mistake.
+    fn denied_peer(&mut self, spec: &WrittenSpec, rule: &WrittenRule, peer: &WrittenPeer) {
+        let workloads = &self.facts.workloads;
+        let mut selectors = std::iter::once(&peer.selector).chain(&peer.remote_selector);
+        if selectors.all(|selector| workloads.selected_by(selector).next().is_none()) {
+            let message = format!(
+                "the rule selects no pod: {}",
+                workloads.missing(&peer.selector)
+            );
+            return self.add(&peer.path, &checks::POLICY_RULES, message);
+        }
+
+        let Some(remote_selector) = &peer.remote_selector else {
+            return;
+        };
+        let as_written = without_cluster(&peer.selector);
+        let without_exemptions = without_cluster(remote_selector);
+
+        let selected: Vec<&Workload> = workloads.selected_by(&as_written).collect();
+        let exempt: Vec<&Workload> = workloads
+            .selected_by(&without_exemptions)
+            .filter(|workload| !selected.iter().any(|other| std::ptr::eq(*other, *workload)))
+            .collect();
+        let mut clusters = exempt.iter().map(|workload| &workload.cluster);
+        let Some(cluster) = clusters.find(|name| *name != self.facts.cluster) else {
+            return;
+        };
+        let Some(service) = self.global_service(spec, rule, exempt) else {
+            return;
+        };
+
+        let message = format!(
+            "NotIn and DoesNotExist exempt pods of cluster {} only, but {cluster} has such pods, too, and the service \
+             {service} is global. Add {{key: {CLUSTER_LABEL}, operator: Exists}} to the matchExpressions to exempt them \
+             in all clusters",
+            self.facts.cluster
+        );
+        self.add(&peer.path, &checks::POLICY_CLUSTERS, message);
+    }
+
+    /// Returns a global service that the servers of a rule's connections back. `peers` are the
+    /// workloads at the other end of the rule.
+    fn global_service(
+        &self,
+        spec: &WrittenSpec,
+        rule: &WrittenRule,
+        peers: Vec<&Workload>,
+    ) -> Option<String> {
+        let servers = match rule.direction {
+            Direction::Ingress => self.facts.workloads.selected_by(&spec.subject).collect(),
+            Direction::Egress => peers,
+        };
+        let service = servers
+            .iter()
+            .find_map(|workload| workload.global_service.as_ref());
+        service.map(ToString::to_string)
     }
 
     /// Returns the sorted names of the clusters whose pods a peer selector misses only because the

@@ -3,7 +3,7 @@
 
 use landbridge_kvstore_schema::{
     CLUSTER_LABEL, ClusterName, LabelExpression, LabelKey, LabelOperator, ObjectName, Policy,
-    PolicyPeer, PolicyRule, Selector,
+    PolicyPeer, PolicyRule, Selector, TierAction,
 };
 
 use crate::identities::LabelFilter;
@@ -16,7 +16,8 @@ use crate::model::label_keys::{NAMESPACE_LABEL, NAMESPACE_LABELS_PREFIX};
 /// - The policy applies to pods of its own namespace and cluster.
 /// - A peer selector without a namespace selects pods in the policy's namespace, or in all namespaces if the
 ///   policy is clusterwide.
-/// - A peer selector without a cluster selects pods of this cluster.
+/// - A peer selector without a cluster selects pods of this cluster. For the deny rules of a
+///   `ClusterNetworkPolicy`, see `tiered_peers`.
 pub fn normalise(policy: &Policy, namespace: Option<&ObjectName>, cluster: &ClusterName) -> Policy {
     // Narrow the author's pod selector instead of overwriting its conditions. The same manifest may
     // be applied in several clusters, and must select no pod here if it names another cluster.
@@ -65,14 +66,18 @@ fn normalise_rule(
 ) -> PolicyRule {
     let peer = |peer: &PolicyPeer| match peer {
         PolicyPeer::Pods(selector) => {
-            PolicyPeer::Pods(normalise_peer(selector, namespace, cluster))
+            let selectors = match rule.tiered {
+                Some(tiered) => tiered_peers(selector, tiered.action, cluster),
+                None => vec![normalise_peer(selector, namespace, cluster)],
+            };
+            selectors.into_iter().map(PolicyPeer::Pods).collect()
         }
-        PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => peer.clone(),
+        PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => vec![peer.clone()],
     };
     let peers = rule
         .peers
         .as_ref()
-        .map(|peers| peers.iter().map(peer).collect());
+        .map(|peers| peers.iter().flat_map(peer).collect());
     PolicyRule {
         peers,
         ..rule.clone()
@@ -119,6 +124,48 @@ fn normalise_peer(
             .push(label_equals(CLUSTER_LABEL, cluster.as_str()));
     }
     selector
+}
+
+/// Returns the selectors that a peer in a rule of a `ClusterNetworkPolicy` stands for.
+///
+/// Other clusters choose the labels of their pods themselves. Unless the selector names clusters,
+/// those labels can therefore get a pod denied, but never let it in:
+///
+/// - `Accept` and `Pass` select pods of this cluster only.
+/// - `Deny` selects pods of all clusters. Its exemptions, which are the conditions with `NotIn` or
+///   `DoesNotExist`, hold in this cluster only.
+fn tiered_peers(selector: &Selector, action: TierAction, cluster: &ClusterName) -> Vec<Selector> {
+    let expressions = &selector.expressions;
+    let names_clusters = expressions
+        .iter()
+        .any(|expression| expression.key.key == CLUSTER_LABEL);
+    if names_clusters {
+        return vec![selector.clone()];
+    }
+
+    let in_this_cluster = label_equals(CLUSTER_LABEL, cluster.as_str());
+    let mut local_pods = selector.clone();
+    local_pods.expressions.push(in_this_cluster.clone());
+    if action != TierAction::Deny {
+        return vec![local_pods];
+    }
+
+    let mut remote_pods = selector.clone();
+    remote_pods.expressions.retain(|expression| {
+        matches!(
+            expression.operator,
+            LabelOperator::In | LabelOperator::Exists
+        )
+    });
+    if remote_pods == *selector {
+        return vec![remote_pods];
+    }
+
+    remote_pods.expressions.push(LabelExpression {
+        operator: LabelOperator::NotIn,
+        ..in_this_cluster
+    });
+    vec![local_pods, remote_pods]
 }
 
 /// Whether `key` refers to a Kubernetes label, which has the source `k8s` or no source.

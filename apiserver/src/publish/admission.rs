@@ -6,10 +6,12 @@ use std::sync::Arc;
 
 use imbl::ordmap::DiffItem;
 use landbridge_kvstore_schema::{
-    HttpRule, LandbridgeRecord as _, Layer7Rules, NamespacedName, Policy, PolicyRule,
+    HttpRule, LandbridgeRecord as _, Layer7Rules, NamespacedName, Policy,
 };
 use landbridge_objects::budgets::{Budgets, Cost, OverBudget, Resource};
 use landbridge_objects::{NamedPolicy, ObjectMap, Objects, PolicyName};
+
+use super::policies::closed_policy;
 
 /// Size limit of the restrictive policy that replaces an over-budget policy. If its selectors make
 /// it larger, it applies to all pods of the namespace instead.
@@ -156,25 +158,9 @@ fn cost_of(policy: &NamedPolicy) -> Cost {
 /// Returns the small policy that is published in place of an over-budget policy. It selects the
 /// same pods, allows nothing, and denies at least as much as the original.
 fn restrictive_replacement(policy: &NamedPolicy) -> NamedPolicy {
-    // Deny and mTLS rules restrict what other policies allow. Dropping them would permit more
-    // traffic, so they are replaced with a rule that denies everything.
-    let restrict = |rules: &Vec<PolicyRule>| {
-        let overrides_other_policies = rules.iter().any(|rule| rule.deny || rule.requires_mtls);
-        if overrides_other_policies {
-            vec![PolicyRule {
-                deny: true,
-                ..PolicyRule::default()
-            }]
-        } else {
-            Vec::new()
-        }
-    };
     let specs = policy.rules.iter().map(|spec| Policy {
-        subject: spec.subject.clone(),
-        ingress: spec.ingress.as_ref().map(restrict),
-        egress: spec.egress.as_ref().map(restrict),
         is_refused: true,
-        ..Policy::default()
+        ..closed_policy(spec)
     });
 
     let mut specs: Vec<Policy> = specs.collect();

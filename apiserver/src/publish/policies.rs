@@ -1,7 +1,7 @@
 //! Converts policies to the records that agents evaluate.
 
 use landbridge_kvstore_schema::{
-    ClusterName, LandbridgeRecord as _, NamespacedName, ObjectName, Policy,
+    ClusterName, LandbridgeRecord as _, NamespacedName, ObjectName, Policy, PolicyRule, TieredRule,
 };
 use landbridge_objects::selectors::{labels_besides_identities, normalise, remove_unauthenticable};
 use landbridge_objects::{NamedPolicy, Objects, PolicyKind, PolicyName};
@@ -18,6 +18,7 @@ use super::records::{ClusterFacts, MAX_RECORD_BYTES};
 /// | `CiliumNetworkPolicy`, rule *n* | `<namespace>.rule-<n>` | of the policy |
 /// | `NetworkPolicy` | `<namespace>.kubernetes` | of the policy |
 /// | `CiliumClusterwideNetworkPolicy`, rule *n* | `clusterwide.spec-<n>` | of the policy |
+/// | `ClusterNetworkPolicy` | `clusterwide.tiered` | of the policy |
 ///
 /// `n` counts from 1.
 pub fn policy_records(
@@ -59,20 +60,11 @@ pub(crate) fn published_records(
             ));
         }
 
-        // The store cannot hold an oversized rule, so fail closed: keep the selected pods isolated
-        // in the same directions, and allow nothing.
+        // The store cannot hold an oversized rule.
         if rule.encode().len() > MAX_RECORD_BYTES {
-            let allow_nothing = |rules: &Option<Vec<_>>| rules.as_ref().map(|_| Vec::new());
-            let ingress = allow_nothing(&rule.ingress);
-            let egress = allow_nothing(&rule.egress);
-            *rule = Policy {
-                subject: rule.subject.clone(),
-                ingress,
-                egress,
-                ..Policy::default()
-            };
+            *rule = closed_policy(rule);
             problems.push(format!(
-                "{name} is too large and denies all traffic; split it into several policies"
+                "{name} is too large and allows nothing; split it into several policies"
             ));
         }
 
@@ -88,6 +80,33 @@ pub(crate) fn published_records(
         }
     }
     records
+}
+
+/// Returns a small policy that selects the same pods as `policy`, allows nothing, and denies at
+/// least as much.
+pub(super) fn closed_policy(policy: &Policy) -> Policy {
+    // Deny and mTLS rules restrict what other policies allow. Dropping them would permit more
+    // traffic, so they are replaced with a rule that denies everything.
+    let close = |rules: &Vec<PolicyRule>| {
+        let first_restriction = rules.iter().find(|rule| rule.deny || rule.requires_mtls);
+        let deny_all = first_restriction.map(|rule| PolicyRule {
+            deny: true,
+            tiered: rule.tiered.map(TieredRule::failing_closed),
+            ..PolicyRule::default()
+        });
+        Vec::from_iter(deny_all)
+    };
+
+    // Isolating the pods would switch off their Baseline tier.
+    let is_tiered = policy.tier().is_some();
+    Policy {
+        subject: policy.subject.clone(),
+        ingress: policy.ingress.as_ref().map(close),
+        egress: policy.egress.as_ref().map(close),
+        ingress_default_allow: is_tiered,
+        egress_default_allow: is_tiered,
+        ..Policy::default()
+    }
 }
 
 /// Returns the record for a policy that cannot be read: it isolates all pods that the policy may select.
@@ -117,6 +136,13 @@ pub(super) fn policy_of_record(name: &NamespacedName) -> Option<PolicyName> {
                 name: name.name.clone(),
             });
         }
+        Some(("clusterwide", "tiered")) => {
+            return Some(PolicyName {
+                kind: PolicyKind::Tiered,
+                namespace: None,
+                name: name.name.clone(),
+            });
+        }
         Some((namespace, "kubernetes")) => (namespace, PolicyKind::Kubernetes),
         Some((namespace, _)) => (namespace, PolicyKind::Cilium),
     };
@@ -138,6 +164,7 @@ fn record_name(name: &PolicyName, rule: usize) -> NamespacedName {
         PolicyKind::Cilium => format!("{namespace}.rule-{}", rule + 1),
         PolicyKind::CiliumClusterwide => format!("{namespace}.spec-{}", rule + 1),
         PolicyKind::Kubernetes => format!("{namespace}.kubernetes"),
+        PolicyKind::Tiered => format!("{namespace}.tiered"),
     };
     let namespace = ObjectName::new(&namespace).expect("a namespace name has room for the suffix");
     NamespacedName {

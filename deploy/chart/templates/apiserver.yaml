@@ -33,6 +33,7 @@ rules:
   - {apiGroups: [""], resources: [namespaces, nodes, pods, services], verbs: [list, watch]}
   - {apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}
   - {apiGroups: [networking.k8s.io], resources: [networkpolicies, servicecidrs], verbs: [list, watch]}
+  - {apiGroups: [policy.networking.k8s.io], resources: [clusternetworkpolicies], verbs: [list, watch]}
   - {apiGroups: [cilium.io], resources: [ciliumnetworkpolicies, ciliumclusterwidenetworkpolicies, ciliumcidrgroups], verbs: [list, watch]}
   # To check that the installed CRDs include all supported fields
   - apiGroups: [apiextensions.k8s.io]

@@ -188,6 +188,9 @@ kinds! {
     policies: PolicyName => Policy(NamedPolicy) {
         NetworkPolicy: "networking.k8s.io/v1", "NetworkPolicy", "networkpolicies", Namespaced, Always,
             untyped NamedPolicy::from_network_policy;
+        ClusterNetworkPolicy: "policy.networking.k8s.io/v1beta1", "ClusterNetworkPolicy",
+            "clusternetworkpolicies", Cluster, WithCrd,
+            untyped NamedPolicy::from_cluster_network_policy;
         CiliumNetworkPolicy: "cilium.io/v2", "CiliumNetworkPolicy", "ciliumnetworkpolicies", Namespaced, WithCrd,
             untyped |policy, warnings| NamedPolicy::from_cilium(policy, false, warnings);
         CiliumClusterwideNetworkPolicy: "cilium.io/v2", "CiliumClusterwideNetworkPolicy",
@@ -354,13 +357,37 @@ impl Kind {
         self.row().api_version
     }
 
+    /// Returns an older `apiVersion` that has the same schema, and that is also accepted in
+    /// manifests.
+    pub const fn older_api_version(self) -> Option<&'static str> {
+        match self {
+            Self::BgpAdvertisement
+            | Self::BgpClusterConfig
+            | Self::BgpNodeOverride
+            | Self::BgpPeerConfig
+            | Self::CiliumCidrGroup
+            | Self::IpPool => Some("cilium.io/v2alpha1"),
+            Self::ClusterNetworkPolicy => Some("policy.networking.k8s.io/v1alpha2"),
+            Self::ServiceExport => Some("multicluster.x-k8s.io/v1alpha1"),
+            _ => None,
+        }
+    }
+
     pub fn resource(self) -> ApiResource {
-        let Row {
-            api_version,
-            name,
-            plural,
-            ..
-        } = self.row();
+        self.resource_in(self.api_version())
+    }
+
+    /// Returns the resource to read if Kubernetes does not serve [`Self::resource`]. Only a policy
+    /// has one, because an outdated CRD must not disable an administrator's deny rules.
+    pub fn fallback_resource(self) -> Option<ApiResource> {
+        if self != Self::ClusterNetworkPolicy {
+            return None;
+        }
+        Some(self.resource_in(self.older_api_version()?))
+    }
+
+    fn resource_in(self, api_version: &str) -> ApiResource {
+        let Row { name, plural, .. } = self.row();
         let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
         ApiResource::from_gvk_with_plural(&GroupVersionKind::gvk(group, version, name), plural)
     }

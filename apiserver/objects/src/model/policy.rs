@@ -5,6 +5,7 @@ mod cilium;
 mod kubernetes;
 mod label_selector;
 mod part;
+mod tiered;
 
 use std::fmt;
 
@@ -54,16 +55,24 @@ pub enum PolicyKind {
     CiliumClusterwide,
     /// A standard Kubernetes `NetworkPolicy` (`networking.k8s.io/v1`).
     Kubernetes,
+    /// A cluster-scoped `ClusterNetworkPolicy` (`policy.networking.k8s.io/v1beta1`).
+    Tiered,
 }
 
 impl PolicyKind {
-    pub const ALL: [Self; 3] = [Self::Cilium, Self::CiliumClusterwide, Self::Kubernetes];
+    pub const ALL: [Self; 4] = [
+        Self::Cilium,
+        Self::CiliumClusterwide,
+        Self::Kubernetes,
+        Self::Tiered,
+    ];
 
     pub const fn kind(self) -> Kind {
         match self {
             Self::Cilium => Kind::CiliumNetworkPolicy,
             Self::CiliumClusterwide => Kind::CiliumClusterwideNetworkPolicy,
             Self::Kubernetes => Kind::NetworkPolicy,
+            Self::Tiered => Kind::ClusterNetworkPolicy,
         }
     }
 

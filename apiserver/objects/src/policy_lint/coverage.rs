@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use landbridge_checks as checks;
 use landbridge_kvstore_schema::{
     DnsPattern, DnsRule, Entity, LabelExpression, LabelOperator, PolicyPeer, PolicyPort,
-    PolicyRule, Protocol, Selector,
+    PolicyRule, Protocol, Selector, Tier, TierAction, TieredRule,
 };
 
 use super::Finding;
@@ -99,7 +99,13 @@ impl Coverage {
                         message,
                     });
                 }
-                if let Some(message) = candidate.explain_redundancy(&rules_in_scope) {
+                let redundancy = match candidate.rule.tiered() {
+                    Some(tiered) => candidate.explain_order(tiered, &rules_in_scope),
+                    None => candidate
+                        .explain_admin_denial(&rules_in_scope)
+                        .or_else(|| candidate.explain_redundancy(&rules_in_scope)),
+                };
+                if let Some(message) = redundancy {
                     findings.push(Finding {
                         policy,
                         path: candidate.rule.path.clone(),
@@ -221,17 +227,8 @@ impl Candidate {
         let (deny_rules, allow_rules): (Vec<&Self>, Vec<&Self>) = rules_in_scope
             .iter()
             .copied()
-            .filter(|other| other.position != self.position)
+            .filter(|other| other.position != self.position && other.rule.tiered().is_none())
             .partition(|other| other.rule.denies());
-
-        let location = |other: &Self| {
-            let path = &other.rule.path;
-            if other.id == self.id {
-                format!("{path}")
-            } else {
-                format!("{path} of {}", other.id)
-            }
-        };
 
         if let Some(other) = self.covering_rule(&deny_rules) {
             let reason = if denies {
@@ -239,7 +236,7 @@ impl Candidate {
             } else {
                 "the rule allows nothing, because its traffic is denied by"
             };
-            return Some(format!("{reason} {}", location(other)));
+            return Some(format!("{reason} {}", self.location_of(other)));
         }
         if denies {
             return None;
@@ -248,7 +245,90 @@ impl Candidate {
         let other = self.covering_rule(&allow_rules)?;
         Some(format!(
             "the same traffic is allowed by {}",
-            location(other)
+            self.location_of(other)
+        ))
+    }
+
+    /// Describes where the rule `other` is, for a finding about this rule.
+    fn location_of(&self, other: &Self) -> String {
+        let path = &other.rule.path;
+        if other.id == self.id {
+            format!("{path}")
+        } else {
+            format!("{path} of {}", other.id)
+        }
+    }
+
+    /// Explains why this rule of a `ClusterNetworkPolicy` is never reached, or why its place in the
+    /// order of evaluation is undefined.
+    fn explain_order(&self, own: TieredRule, rules_in_scope: &[&Self]) -> Option<String> {
+        let mut earlier_rules = Vec::new();
+        let mut rival = None;
+        for other in rules_in_scope {
+            let Some(theirs) = other.rule.tiered().filter(|theirs| theirs.tier == own.tier) else {
+                continue;
+            };
+
+            let is_earlier = if other.id == self.id {
+                other.position < self.position
+            } else {
+                theirs.priority < own.priority
+            };
+            if is_earlier {
+                earlier_rules.push(*other);
+            } else if other.id != self.id
+                && theirs.priority == own.priority
+                && theirs.action != own.action
+                && other.may_share_pods(self)
+                && (other.shares_traffic_with(self) || self.shares_traffic_with(other))
+            {
+                rival = rival.or(Some(*other));
+            }
+        }
+
+        if let Some(other) = self.covering_rule(&earlier_rules) {
+            let location = self.location_of(other);
+            return Some(format!(
+                "the rule is never reached, because {location} matches its traffic first"
+            ));
+        }
+        Some(format!(
+            "{} has another action for the same traffic, and the order is undefined; give the policies different priorities",
+            self.location_of(rival?)
+        ))
+    }
+
+    /// Whether this rule matches all traffic that `other` matches for at least one of its peers.
+    fn shares_traffic_with(&self, other: &Self) -> bool {
+        let mut parts = other.rule.rules.iter().flat_map(single_peers);
+        parts.any(|part| {
+            let mut rules = self.rule.rules.iter();
+            rules.any(|rule| ports_cover(rule, &part) && peers_cover(rule, &part))
+        })
+    }
+
+    /// Explains why this allow rule has no effect, if the Admin tier denies all of its traffic.
+    fn explain_admin_denial(&self, rules_in_scope: &[&Self]) -> Option<String> {
+        if self.rule.denies() {
+            return None;
+        }
+
+        let mut admin_rules: Vec<_> = rules_in_scope
+            .iter()
+            .filter_map(|other| Some((other.rule.tiered()?, *other)))
+            .filter(|(tiered, other)| tiered.tier == Tier::Admin && other.may_share_pods(self))
+            .collect();
+        admin_rules.sort_by_key(|(tiered, other)| (tiered.priority, other.position));
+
+        // Any Accept or Pass rule may take some of the traffic away from the rules after it.
+        let deny_rules: Vec<&Self> = admin_rules
+            .into_iter()
+            .take_while(|(tiered, _)| tiered.action == TierAction::Deny)
+            .map(|(_, other)| other)
+            .collect();
+        let location = self.location_of(self.covering_rule(&deny_rules)?);
+        Some(format!(
+            "the rule allows nothing, because its traffic is denied by {location}"
         ))
     }
 
@@ -278,7 +358,8 @@ impl Candidate {
                         .any(|rule| ports_cover(rule, &part) && peers_cover(rule, &part))
                 })
         };
-        covers && (self.position < other.position || !is_equal())
+        let has_order = self.rule.tiered().is_some();
+        covers && (has_order || self.position < other.position || !is_equal())
     }
 }
 

@@ -79,12 +79,16 @@ pub(super) fn loss(policy: &PolicyManifest, gap: &FieldError) -> Option<String> 
     let rule_list = path_in_spec.first().copied().unwrap_or_default();
     let direction = rule_list.trim_end_matches("Deny");
     let is_allow_rule = !rule_list.ends_with("Deny");
-    let denies_by_default = spec["enableDefaultDeny"][direction] != false;
+    let is_tiered = spec.get("tier").is_some();
+    let denies_by_default = !is_tiered && spec["enableDefaultDeny"][direction] != false;
 
     match Effect::of(gap)? {
         Effect::PodsAreClosed | Effect::NodesAreClosed | Effect::PolicyAllowsNothing => {
             Some(format!("{selected_workloads} lose all traffic"))
         }
+        Effect::RuleDeniesAll if is_tiered => Some(format!(
+            "the selected pods lose all {direction} traffic that no earlier rule matches"
+        )),
         Effect::RuleDeniesAll => Some(format!("{selected_workloads} lose all {direction} traffic")),
         Effect::PartAllowsNothing | Effect::PartMatchesNothing | Effect::RuleAllowsNothing
             if is_allow_rule && denies_by_default =>

@@ -394,3 +394,103 @@ fn a_host_policy_is_compared_with_nodes_and_has_no_names() {
         "{found:#?}"
     );
 }
+
+fn admin_policy(name: &str, priority: u16, ingress: &str) -> String {
+    format!(
+        "---\napiVersion: policy.networking.k8s.io/v1beta1\nkind: ClusterNetworkPolicy\nmetadata: {{name: {name}}}\n\
+         spec: {{tier: Admin, priority: {priority}, subject: {{namespaces: {{}}}}, ingress: [{ingress}]}}\n"
+    )
+}
+
+#[test]
+fn the_order_of_tiered_rules_decides_what_is_reported() {
+    const ACCEPT: &str =
+        "{action: Accept, from: [{pods: {podSelector: {matchLabels: {app: db}}}}]}";
+    const DENY: &str = "{action: Deny, from: [{namespaces: {}}]}";
+    let allow_db = network_policy(
+        "{podSelector: {}, ingress: [{from: [{podSelector: {matchLabels: {app: db}}}]}]}",
+    );
+    let exception_first = admin_policy("x", 1, &format!("{ACCEPT}, {DENY}"));
+
+    let cases = [
+        (exception_first.clone(), String::new(), None),
+        (
+            admin_policy("x", 1, &format!("{DENY}, {ACCEPT}")),
+            String::new(),
+            Some("never reached, because spec.ingress[0] matches"),
+        ),
+        (
+            admin_policy("x", 1, ACCEPT),
+            admin_policy("other", 2, DENY),
+            None,
+        ),
+        (
+            admin_policy("x", 3, ACCEPT),
+            admin_policy("other", 2, DENY),
+            Some("of ClusterNetworkPolicy other matches its traffic first"),
+        ),
+        (
+            admin_policy("x", 2, ACCEPT),
+            admin_policy("other", 2, DENY),
+            Some("the order is undefined"),
+        ),
+        (
+            allow_db.clone(),
+            admin_policy("other", 2, DENY),
+            Some("is denied by spec.ingress[0] of ClusterNetworkPolicy other"),
+        ),
+        (allow_db, exception_first, None),
+        (
+            admin_policy("x", 1, "{action: Pass, from: [{}]}"),
+            String::new(),
+            Some("lose all ingress traffic that no earlier rule matches"),
+        ),
+        (
+            admin_policy(
+                "x",
+                1,
+                "{action: Deny, from: [{namespaces: {matchLabels: {taem: red}}}]}",
+            ),
+            String::new(),
+            Some("the rule selects no pod"),
+        ),
+        (
+            admin_policy("x", 1001, DENY),
+            String::new(),
+            Some("invalid priority 1001"),
+        ),
+    ];
+
+    for (policy, others, expected) in cases {
+        let found = findings(&policy, &others);
+        assert_eq!(
+            found.len(),
+            usize::from(expected.is_some()),
+            "{policy}: {found:?}"
+        );
+        assert!(
+            expected.is_none_or(|words| found[0].contains(words)),
+            "{found:?}"
+        );
+    }
+}
+
+#[test]
+fn an_exemption_that_leaves_out_the_clients_of_a_global_service_is_reported() {
+    let deny_all_but = |expressions: &str| {
+        let rule = format!(
+            "{{action: Deny, from: [{{pods: {{podSelector: {{matchExpressions: [{expressions}]}}}}}}]}}"
+        );
+        findings(&admin_policy("x", 1, &rule), "")
+    };
+    let not_web = "{key: app, operator: NotIn, values: [web]}";
+
+    let found = deny_all_but(not_web);
+    assert!(
+        found[0].contains("exempt pods of cluster a only, but b has such pods"),
+        "{found:?}"
+    );
+
+    let in_all_clusters = format!("{not_web}, {{key: {CLUSTER_LABEL}, operator: Exists}}");
+    assert_eq!(deny_all_but(&in_all_clusters), [""; 0]);
+}

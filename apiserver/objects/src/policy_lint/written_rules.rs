@@ -4,7 +4,7 @@
 //! rule keeps its position in the manifest.
 
 use landbridge_kvstore_schema::{
-    CLUSTER_LABEL, ObjectName, Policy, PolicyPeer, PolicyRule, Selector,
+    CLUSTER_LABEL, ObjectName, Policy, PolicyPeer, PolicyRule, Selector, TieredRule,
 };
 use serde_json::{Map, Value, json};
 
@@ -51,9 +51,17 @@ pub(super) struct WrittenPeer {
     /// omits them.
     pub(super) selector: Selector,
     pub(super) names_clusters: bool,
+    /// The pods of other clusters that a `Deny` rule with exemptions selects as well.
+    pub(super) remote_selector: Option<Selector>,
 }
 
 impl WrittenRule {
+    /// Returns the tier, priority and action of a rule of a `ClusterNetworkPolicy`. The rule was
+    /// parsed alone, so the result does not have its number.
+    pub(super) fn tiered(&self) -> Option<TieredRule> {
+        self.rules.first()?.tiered
+    }
+
     pub(super) fn denies(&self) -> bool {
         self.rules.iter().any(|rule| rule.deny)
     }
@@ -166,8 +174,7 @@ impl Reader<'_> {
 
         let selector = match policy.subject.on_nodes() {
             Some(_) => "nodeSelector",
-            None if self.policy.is_cilium() => "endpointSelector",
-            None => "podSelector",
+            None => self.policy.subject_field(),
         };
         Some(WrittenSpec {
             subject_path: self.path.field(selector),
@@ -200,13 +207,15 @@ impl Reader<'_> {
             for (index, peer) in written_peers.iter().enumerate() {
                 let mut single_peer_rule = rule.clone();
                 single_peer_rule[peers_field] = json!([peer]);
-                if let Some(PolicyPeer::Pods(selector)) =
-                    self.first_peer(field, direction, &single_peer_rule)
-                {
+                let mut selectors = self
+                    .pod_selectors(field, direction, &single_peer_rule)
+                    .into_iter();
+                if let Some(selector) = selectors.next() {
                     peers.push(WrittenPeer {
                         path: path.field(peers_field).index(index),
                         selector,
                         names_clusters: peer.to_string().contains(CLUSTER_LABEL),
+                        remote_selector: selectors.next(),
                     });
                 }
             }
@@ -221,13 +230,17 @@ impl Reader<'_> {
         })
     }
 
-    /// Parses one rule from the rule list `field`, and returns the rule's first peer.
-    fn first_peer(&self, field: &str, direction: Direction, rule: &Value) -> Option<PolicyPeer> {
-        let policy = self.policy_with(Some((field, rule)))?;
-        rules_of(policy, direction)
-            .into_iter()
-            .flat_map(|rule| rule.peers.unwrap_or_default())
-            .next()
+    /// Parses one rule from the rule list `field`, and returns its pod selectors.
+    fn pod_selectors(&self, field: &str, direction: Direction, rule: &Value) -> Vec<Selector> {
+        let policy = self.policy_with(Some((field, rule))).unwrap_or_default();
+        let mut parts = rules_of(policy, direction).into_iter();
+        let peers = parts.find_map(|rule| rule.peers.filter(|peers| !peers.is_empty()));
+
+        let selectors = peers.into_iter().flatten().filter_map(|peer| match peer {
+            PolicyPeer::Pods(selector) => Some(selector),
+            PolicyPeer::Entity(_) | PolicyPeer::Addresses { .. } => None,
+        });
+        selectors.collect()
     }
 
     /// Parses a copy of the policy spec that contains only the given rule, or no rules at all.

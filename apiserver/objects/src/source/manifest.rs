@@ -186,20 +186,9 @@ impl DeclaredObject<'_> {
             return Ok(None);
         }
 
-        // Also accept these older API versions, which have the same schema as the supported
-        // versions, and any version of the Gateway API.
-        let compatible_versions = [
-            (Kind::BgpAdvertisement, "cilium.io/v2alpha1"),
-            (Kind::BgpClusterConfig, "cilium.io/v2alpha1"),
-            (Kind::BgpNodeOverride, "cilium.io/v2alpha1"),
-            (Kind::BgpPeerConfig, "cilium.io/v2alpha1"),
-            (Kind::CiliumCidrGroup, "cilium.io/v2alpha1"),
-            (Kind::IpPool, "cilium.io/v2alpha1"),
-            (Kind::ServiceExport, "multicluster.x-k8s.io/v1alpha1"),
-        ];
         let is_supported_version = version == api_version
             || group(version) == gateway::GROUP
-            || compatible_versions.contains(&(supported_kind, api_version.as_str()));
+            || supported_kind.older_api_version() == Some(api_version.as_str());
         if !is_supported_version {
             let message = format!("unsupported version {api_version} of {kind}, use {version}");
             return Err(ManifestError {

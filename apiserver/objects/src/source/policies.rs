@@ -67,11 +67,17 @@ impl PolicyManifest {
             PolicyKind::Kubernetes => NamedPolicy::from_network_policy(object, warnings),
             PolicyKind::Cilium => NamedPolicy::from_cilium(object, false, warnings),
             PolicyKind::CiliumClusterwide => NamedPolicy::from_cilium(object, true, warnings),
+            PolicyKind::Tiered => NamedPolicy::from_cluster_network_policy(object, warnings),
         }
     }
 
-    pub const fn is_cilium(&self) -> bool {
-        !matches!(self.kind, PolicyKind::Kubernetes)
+    /// Returns the name of the field that selects the pods to which the policy applies.
+    pub const fn subject_field(&self) -> &'static str {
+        match self.kind {
+            PolicyKind::Kubernetes => "podSelector",
+            PolicyKind::Cilium | PolicyKind::CiliumClusterwide => "endpointSelector",
+            PolicyKind::Tiered => "subject",
+        }
     }
 }
 

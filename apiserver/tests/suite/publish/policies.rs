@@ -1,7 +1,8 @@
 //! Selectors get the namespace and cluster of their policy.
 
 use landbridge_apiserver::publish::policy_records;
-use landbridge_kvstore_schema::{ClusterName, LandbridgeRecord};
+use landbridge_kvstore_schema::{ClusterName, LandbridgeRecord, Policy, PolicyPeer, TierAction};
+use landbridge_objects::source::PolicyManifests;
 
 use super::support::objects;
 
@@ -172,4 +173,106 @@ fn each_rule_has_its_own_key() {
             "clusterwide.kubernetes/p"
         ]
     );
+}
+
+fn tiered_record(direction: &str, rule: &str) -> Policy {
+    let text = format!(
+        "{{apiVersion: policy.networking.k8s.io/v1beta1, kind: ClusterNetworkPolicy, metadata: {{name: p}}, \
+         spec: {{tier: Admin, priority: 7, subject: {{namespaces: {{}}}}, {direction}: [{rule}]}}}}"
+    );
+    let mut manifests = PolicyManifests::default();
+    manifests.add_file("p.yaml", &text);
+    let manifest = &manifests.policies[0];
+    let policy = manifest.read(&manifest.object, &mut Vec::new()).unwrap();
+
+    let (name, record) = policy_records(&policy, &ClusterName::new("b").unwrap()).remove(0);
+    assert_eq!(name.to_string(), "clusterwide.tiered/p");
+    Policy::decode("", &record.encode()).unwrap()
+}
+
+#[test]
+fn labels_in_other_clusters_can_get_a_pod_denied_but_never_let_it_in() {
+    const TEAM: &str = "{namespaces: {matchLabels: {team: red}}}";
+    const OTHER_TEAMS: &str =
+        "{namespaces: {matchExpressions: [{key: team, operator: NotIn, values: [red]}]}}";
+    const OTHER_TEAMS_ANYWHERE: &str = "{namespaces: {matchExpressions: [{key: team, operator: NotIn, values: [red]}, \
+        {key: io.cilium.k8s.policy.cluster, operator: Exists}]}}";
+    const POD_IN_A: &str =
+        "{pods: {podSelector: {matchLabels: {io.cilium.k8s.policy.cluster: a}}}}";
+
+    // The policy is in cluster b.
+    let cases = [
+        ("Accept", TEAM, "b/red"),
+        ("Pass", TEAM, "b/red"),
+        ("Deny", TEAM, "a/red b/red"),
+        ("Accept", "{namespaces: {}}", "b/blue b/red"),
+        ("Deny", "{namespaces: {}}", "a/blue a/red b/blue b/red"),
+        ("Accept", OTHER_TEAMS, "b/blue"),
+        ("Deny", OTHER_TEAMS, "a/blue a/red b/blue"),
+        ("Deny", OTHER_TEAMS_ANYWHERE, "a/blue b/blue"),
+        ("Accept", POD_IN_A, "a/blue a/red"),
+        ("Deny", POD_IN_A, "a/blue a/red"),
+    ];
+
+    for (action, peer, expected) in cases {
+        let record = tiered_record("ingress", &format!("{{action: {action}, from: [{peer}]}}"));
+        let peers = record.ingress.unwrap().remove(0).peers.unwrap();
+
+        let mut pods = vec!["a/blue", "a/red", "b/blue", "b/red"];
+        pods.retain(|pod| {
+            let (cluster, team) = pod.split_once('/').unwrap();
+            let labels = format!("k8s:io.cilium.k8s.namespace.labels.team={team};k8s:io.cilium.k8s.policy.cluster={cluster};");
+            let labels = labels.parse().unwrap();
+            peers.iter().any(|peer| matches!(peer, PolicyPeer::Pods(pods) if pods.selects(&labels)))
+        });
+        assert_eq!(pods.join(" "), expected, "{action} {peer}");
+    }
+}
+
+#[test]
+fn an_invalid_tiered_rule_accepts_nothing_or_denies_everything() {
+    let defects = [
+        "to: [{}]",
+        "to: [{namespaces: {}}, {}]",
+        "to: [{serviceAccounts: {}}]",
+        "to: [{namespaces: {}, networks: [10.0.0.0/8]}]",
+        "to: [{namespaces: {matchLabel: {team: red}}}]",
+        "to: [{networks: [10.0.0.0/33]}]",
+        "to: [{domainNames: [example.com]}]",
+        "to: []",
+        "from: [{namespaces: {}}]",
+        "to: [{namespaces: {}}], ports: [80]",
+        "to: [{namespaces: {}}], protocols: [{icmp: {}}]",
+        "to: [{namespaces: {}}], protocols: [{tcp: {destinationPort: {number: 0}}}]",
+        "to: [{namespaces: {}}], protocols: [{tcp: {destinationPort: {range: {start: 9, end: 8}}}}]",
+    ];
+
+    for defect in defects {
+        let rules = |action| {
+            let record = tiered_record("egress", &format!("{{action: {action}, {defect}}}"));
+            record.egress.unwrap_or_default()
+        };
+
+        assert_eq!(rules("Accept"), [], "{defect}");
+        for action in ["Deny", "Pass", "Drop"] {
+            let rule = rules(action).remove(0);
+            let found = (rule.tiered.unwrap().action, rule.peers, rule.ports);
+            assert_eq!(found, (TierAction::Deny, None, None), "{action} {defect}");
+        }
+    }
+}
+
+#[test]
+fn agents_without_tiers_see_no_accept_rule_and_read_pass_as_deny() {
+    let stored = |action| {
+        let record = tiered_record(
+            "ingress",
+            &format!("{{action: {action}, from: [{{namespaces: {{}}}}]}}"),
+        );
+        let json: serde_json::Value = serde_json::from_slice(&record.encode()).unwrap();
+        json["ingress"][0].clone()
+    };
+
+    assert_eq!(stored("Accept")["peers"], serde_json::json!([]));
+    assert_eq!(stored("Pass")["deny"], true);
 }

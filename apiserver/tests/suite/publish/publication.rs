@@ -330,7 +330,7 @@ fn a_record_that_is_too_large_affects_no_other() {
         records["landbridge/local/policies/shop/p"].ends_with(r#""ingress":[],"egress":null}"#)
     );
     assert!(
-        problems[0].contains("CiliumNetworkPolicy shop/p is too large and denies all traffic"),
+        problems[0].contains("CiliumNetworkPolicy shop/p is too large and allows nothing"),
         "{problems:?}"
     );
 }

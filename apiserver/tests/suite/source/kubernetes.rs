@@ -268,6 +268,35 @@ async fn cilium_policies_are_used_while_their_definition_exists() {
 }
 
 #[tokio::test]
+async fn cluster_network_policies_are_read_in_whichever_version_is_served() {
+    const GROUP: &str = "policy.networking.k8s.io";
+    let crd_name = format!("clusternetworkpolicies.{GROUP}");
+    let mut watched = WatchedApi::start(api_with_pods(&["p"])).await;
+    assert_eq!(watched.first_pods().await, ["p"]);
+
+    for version in ["v1alpha2", "v1beta1"] {
+        let names = json!({"kind": "ClusterNetworkPolicy", "plural": "clusternetworkpolicies"});
+        watched.api.apply(json!({
+            "apiVersion": "apiextensions.k8s.io/v1",
+            "kind": "CustomResourceDefinition",
+            "metadata": {"name": crd_name},
+            "spec": {"group": GROUP, "scope": "Cluster", "versions": [{"name": version}], "names": names},
+        }));
+        watched.api.apply(json!({
+            "apiVersion": format!("{GROUP}/{version}"),
+            "kind": "ClusterNetworkPolicy",
+            "metadata": {"name": "all"},
+            "spec": {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}},
+        }));
+        watched.until(|objects| objects.policies.len() == 1).await;
+
+        watched.api.delete(CRDS, &crd_name);
+        watched.until(|objects| objects.policies.is_empty()).await;
+    }
+    watched.stop().await;
+}
+
+#[tokio::test]
 async fn an_invalid_object_is_reported_and_affects_no_other() {
     let api = api_with_pods(&["p"]);
     api.apply(cilium_definition());

@@ -12,7 +12,7 @@ use clap::Args;
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::{Api, Client, Error, ResourceExt as _};
-use landbridge_objects::{Kind, bgp};
+use landbridge_objects::{Kind, PolicyKind, bgp};
 use landbridge_output::{Format, Mark, escaped, print_line};
 use serde_json::{Value, json};
 
@@ -23,12 +23,6 @@ use crate::client::kubernetes::{api_error, connect, namespace_of};
 use crate::{PROBLEMS, runtime};
 
 const PAGE_LEN: u32 = 500;
-/// The API version and the kind of each supported network policy resource.
-const POLICY_KINDS: [(&str, &str); 3] = [
-    ("networking.k8s.io/v1", "NetworkPolicy"),
-    ("cilium.io/v2", "CiliumNetworkPolicy"),
-    ("cilium.io/v2", "CiliumClusterwideNetworkPolicy"),
-];
 
 /// Report what would work, differ or be missing after migrating from Cilium
 ///
@@ -170,10 +164,14 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
         store_service: store.and_then(|service| service.spec?.type_),
         ..CiliumCluster::default()
     };
-    for (api_version, kind) in POLICY_KINDS {
-        cluster
-            .policies
-            .extend(list(client, api_version, kind, Content::Full).await?);
+    for kind in PolicyKind::ALL.map(PolicyKind::kind) {
+        let mut policies = list(client, kind.api_version(), kind.name(), Content::Full).await?;
+        if policies.is_empty()
+            && let Some(fallback) = kind.fallback_resource()
+        {
+            policies = list(client, &fallback.api_version, kind.name(), Content::Full).await?;
+        }
+        cluster.policies.extend(policies);
     }
     let bgp_kinds = bgp::KINDS.into_iter().map(|(kind, _)| kind);
     for kind in bgp_kinds.chain([Kind::IpPool, Kind::L2Policy]) {

@@ -1,5 +1,7 @@
 //! Decides which name and ID a cluster has after `install` or `upgrade`, and checks a rename.
 
+use std::collections::BTreeSet;
+
 use anyhow::{Context as _, bail, ensure};
 use k8s_openapi::api::core::v1::{ConfigMap, Namespace};
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
@@ -13,8 +15,18 @@ use super::values::Cluster;
 use crate::client::kubernetes::api_error;
 
 /// The group, version and kind of the objects that can refer to a cluster by its name.
-const KINDS_THAT_NAME_CLUSTERS: [(&str, &str, &str); 4] = [
+const KINDS_THAT_NAME_CLUSTERS: [(&str, &str, &str); 6] = [
     ("networking.k8s.io", "v1", "NetworkPolicy"),
+    (
+        "policy.networking.k8s.io",
+        "v1beta1",
+        "ClusterNetworkPolicy",
+    ),
+    (
+        "policy.networking.k8s.io",
+        "v1alpha2",
+        "ClusterNetworkPolicy",
+    ),
     ("cilium.io", "v2", "CiliumNetworkPolicy"),
     ("cilium.io", "v2", "CiliumClusterwideNetworkPolicy"),
     ("landbridge.io", "v1alpha1", "GlobalServicePolicy"),
@@ -142,9 +154,13 @@ async fn check_rename(client: &Client, cluster: &Cluster) -> anyhow::Result<()> 
         escaped(old_name),
         cluster.name
     ))?;
+
+    // Kubernetes may serve one object in several versions.
+    let mut reported = BTreeSet::new();
     for kind in KINDS_THAT_NAME_CLUSTERS {
         for object in list(client, kind).await? {
-            if !names_cluster(&object.data, old_name) {
+            let id = (kind.2, object.namespace(), object.name_any());
+            if !names_cluster(&object.data, old_name) || !reported.insert(id) {
                 continue;
             }
 

@@ -341,7 +341,7 @@ impl Ports {
 
 /// Converts a Kubernetes label key such as `app` to Cilium's form `k8s:app`, which names the
 /// label's source.
-fn pod_label(key: &str) -> LabelKey {
+pub(super) fn pod_label(key: &str) -> LabelKey {
     LabelKey {
         source: Some("k8s".to_owned()),
         key: key.to_owned(),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
-use futures_util::stream::{BoxStream, SelectAll, select_all, unfold};
+use futures_util::stream::{BoxStream, SelectAll, pending, select_all, unfold};
 use k8s_openapi::api::core::v1::ObjectReference;
 use kube::api::{ApiResource, DynamicObject, ListParams};
 use kube::runtime::utils::StreamBackoff;
@@ -63,12 +63,7 @@ pub(in super::super) async fn list_policy_objects(
 ) -> Result<Vec<(PolicyKind, Value)>, kube::Error> {
     let mut objects = Vec::new();
     for kind in PolicyKind::ALL {
-        let api = Api::<DynamicObject>::all_with(client.clone(), &kind.kind().resource());
-        let listed = match api.list(&ListParams::default()).await {
-            Err(kube::Error::Api(status)) if status.code == 404 => continue,
-            listed => listed?,
-        };
-        for mut object in listed {
+        for mut object in list_served_version(client, kind.kind()).await? {
             object.managed_fields_mut().clear();
             objects.push((
                 kind,
@@ -77,6 +72,20 @@ pub(in super::super) async fn list_policy_objects(
         }
     }
     Ok(objects)
+}
+
+async fn list_served_version(
+    client: &Client,
+    kind: Kind,
+) -> Result<Vec<DynamicObject>, kube::Error> {
+    for resource in std::iter::once(kind.resource()).chain(kind.fallback_resource()) {
+        let api = Api::<DynamicObject>::all_with(client.clone(), &resource);
+        match api.list(&ListParams::default()).await {
+            Err(kube::Error::Api(status)) if status.code == 404 => {}
+            listed => return Ok(listed?.items),
+        }
+    }
+    Ok(Vec::new())
 }
 
 pub(super) fn watch_all(
@@ -150,7 +159,7 @@ impl Reader for Watch {
         K: Resource<DynamicType = ()> + Clone + Debug + DeserializeOwned + Send + 'static,
     {
         watch(
-            Api::all(self.client),
+            vec![Api::all(self.client)],
             self.kind,
             self.filter.config(),
             (),
@@ -164,12 +173,16 @@ impl Reader for Watch {
         wrap: fn(Arc<T>) -> Object,
     ) -> Self::Output {
         let resource = self.kind.resource();
-        let api = match &self.filter.namespace {
-            Some(namespace) => Api::namespaced_with(self.client, namespace.as_str(), &resource),
-            None => Api::all_with(self.client, &resource),
-        };
+        let versions = std::iter::once(resource.clone()).chain(self.kind.fallback_resource());
+        let versions = versions.map(|resource| match &self.filter.namespace {
+            Some(namespace) => {
+                Api::namespaced_with(self.client.clone(), namespace.as_str(), &resource)
+            }
+            None => Api::all_with(self.client.clone(), &resource),
+        });
+
         watch(
-            api,
+            versions.collect(),
             self.kind,
             self.filter.config(),
             resource,
@@ -185,9 +198,10 @@ impl Reader for Watch {
 }
 
 /// Watches all objects of one kind, and translates the watch events and errors into [`KindEvent`]s.
-/// `convert` validates each created or updated object.
+/// `versions` has the kind's API versions, starting with the preferred one. `convert` validates each
+/// created or updated object.
 fn watch<K>(
-    api: Api<K>,
+    versions: Vec<Api<K>>,
     kind: Kind,
     config: Config,
     resource: K::DynamicType,
@@ -217,7 +231,7 @@ where
         Err(error) => Change::Failed(failure(kind, &error)),
     };
 
-    events(api, config)
+    events(versions, config)
         .map(move |event| KindEvent {
             kind,
             change: to_change(event),
@@ -236,6 +250,8 @@ fn id_of<K: Resource>(object: &K, resource: &K::DynamicType) -> ObjectId {
 
 /// The minimum time between two full lists of a kind. Random jitter makes it up to twice as long.
 const RELIST_INTERVAL: Duration = Duration::from_mins(10);
+/// The time after which the API versions of a kind are tried again, if Kubernetes serves none.
+const MISSING_KIND_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Watches a kind forever, with backoff after errors.
 ///
@@ -244,14 +260,17 @@ const RELIST_INTERVAL: Duration = Duration::from_mins(10);
 ///
 /// The kind is relisted periodically, because after Kubernetes is restored from a backup, a watch
 /// continues without an error but misses changes.
-fn events<K>(api: Api<K>, config: Config) -> BoxStream<'static, watcher::Result<Event<K>>>
+fn events<K>(versions: Vec<Api<K>>, config: Config) -> BoxStream<'static, watcher::Result<Event<K>>>
 where
     K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
 {
-    unfold(RelistingWatch::start(api, config), |mut watch| async move {
-        let event = watch.next_event().await?;
-        Some((event, watch))
-    })
+    unfold(
+        RelistingWatch::start(versions, config),
+        |mut watch| async move {
+            let event = watch.next_event().await?;
+            Some((event, watch))
+        },
+    )
     .boxed()
 }
 
@@ -264,7 +283,12 @@ enum ListMode {
 
 /// A Kubernetes watch that restarts periodically, so that all objects are listed again.
 struct RelistingWatch<K> {
-    api: Api<K>,
+    /// The API versions of the kind. The first one that Kubernetes serves is watched.
+    versions: Vec<Api<K>>,
+    /// The index of the watched version.
+    version: usize,
+    /// How many versions in a row were not served.
+    missing_versions: usize,
     config: Config,
     list_mode: ListMode,
     relist_at: Instant,
@@ -275,11 +299,13 @@ impl<K> RelistingWatch<K>
 where
     K: Resource + Clone + Debug + DeserializeOwned + Send + 'static,
 {
-    fn start(api: Api<K>, config: Config) -> Self {
+    fn start(versions: Vec<Api<K>>, config: Config) -> Self {
         let list_mode = ListMode::Streaming;
-        let stream = Self::open_stream(&api, config.clone(), list_mode);
+        let stream = Self::open_stream(&versions[0], config.clone(), list_mode);
         Self {
-            api,
+            versions,
+            version: 0,
+            missing_versions: 0,
             config,
             list_mode,
             relist_at: next_relist_time(),
@@ -299,7 +325,27 @@ where
     }
 
     fn restart(&mut self) {
-        self.stream = Self::open_stream(&self.api, self.config.clone(), self.list_mode);
+        self.stream = Self::open_stream(
+            &self.versions[self.version],
+            self.config.clone(),
+            self.list_mode,
+        );
+    }
+
+    /// Moves on from an API version that is not served. Returns false if none of them is, and then
+    /// pauses the watch. An upgrade of the CRD must not look like the deletion of all its objects.
+    fn try_next_version(&mut self) -> bool {
+        self.version = (self.version + 1) % self.versions.len();
+        self.missing_versions += 1;
+        if self.missing_versions < self.versions.len() {
+            self.restart();
+            return true;
+        }
+
+        self.missing_versions = 0;
+        self.stream = pending().boxed();
+        self.relist_at = Instant::now() + MISSING_KIND_INTERVAL;
+        false
     }
 
     async fn next_event(&mut self) -> Option<watcher::Result<Event<K>>> {
@@ -321,6 +367,15 @@ where
             if self.list_mode == ListMode::Streaming && is_invalid_request {
                 self.list_mode = ListMode::Regular;
                 self.restart();
+                continue;
+            }
+
+            let is_not_served = event
+                .as_ref()
+                .is_err_and(|error| status_code(error) == Some(404));
+            if !is_not_served {
+                self.missing_versions = 0;
+            } else if self.versions.len() > 1 && self.try_next_version() {
                 continue;
             }
             return Some(event);

@@ -27,7 +27,7 @@ pub(super) struct UnreadKind {
     consequence: &'static str,
 }
 
-pub(super) const UNREAD_KINDS: [UnreadKind; 8] = [
+pub(super) const UNREAD_KINDS: [UnreadKind; 7] = [
     UnreadKind {
         api_version: "cilium.io/v2",
         kind: "CiliumEgressGatewayPolicy",
@@ -62,11 +62,6 @@ pub(super) const UNREAD_KINDS: [UnreadKind; 8] = [
         api_version: "cilium.io/v2",
         kind: "CiliumNodeConfig",
         consequence: "all nodes have the same settings",
-    },
-    UnreadKind {
-        api_version: "policy.networking.k8s.io/v1alpha2",
-        kind: "ClusterNetworkPolicy",
-        consequence: "it has no effect",
     },
 ];
 
