@@ -15,13 +15,22 @@ use crate::journeys::Playground;
 
 #[test]
 fn the_guides_to_services_and_policies_work_in_the_demo() {
+    follow_in_one_demo(&["global-services.md", "policies.md"]);
+}
+
+#[test]
+fn the_guide_to_admin_policies_works_in_the_demo() {
+    follow_in_one_demo(&["admin-policies.md"]);
+}
+
+fn follow_in_one_demo(guides: &[&str]) {
     if !met(&[Requirement::Namespaces, Requirement::Ebpf]) {
         return;
     }
     let user = Playground::new();
     user.up();
     assert_eq!(user.run(&["connect", "a", "b"]).0, 0);
-    for guide in ["global-services.md", "policies.md"] {
+    for guide in guides {
         let (mut applied, mut commands) = (0, 0);
         for example in examples(guide).unwrap() {
             let clusters: &[&str] = match example.text.lines().next() {

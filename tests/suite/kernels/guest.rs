@@ -10,6 +10,7 @@ use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Host, Impairment, LabName, WAIT_TIMEOUT, wait_until};
 use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use rustix::net::{AddressFamily, SocketType, bind, connect, ipproto, listen, socket};
+use serde_json::{Value, json};
 
 pub(crate) const NODE_PORT: u16 = 30_080;
 /// The port of Diameter. Services do not change the port of SCTP.
@@ -40,6 +41,7 @@ fn connected_clusters_pass_packets() {
     a_node_port_reaches_both_clusters(&mesh, "a1");
     pods_are_masqueraded(&mesh);
     sctp_reaches_pods_and_services(&mesh);
+    the_admin_tier_decides_about_sctp(&mesh);
     the_service_fails_over(&mesh);
 }
 
@@ -242,6 +244,44 @@ fn sctp_reaches_pods_and_services(mesh: &Mesh) {
     });
     assert_eq!(exchange(stream, &listener), own.address());
     println!("SCTP: the global service {SCTP_SERVICE} exchanges messages, once a policy allows it");
+}
+
+/// The first rule that matches decides, in both IP families, and `Deny` holds against another cluster.
+fn the_admin_tier_decides_about_sctp(mesh: &Mesh) {
+    let server = mesh.b.pod("web-b2").unwrap();
+    let rule = |action: &str, peer: Value| {
+        let ports = json!({"range": {"start": SCTP_PORT - 1, "end": SCTP_PORT + 1}});
+        json!({"action": action, "from": [peer], "protocols": [{"sctp": {"destinationPort": ports}}]})
+    };
+    let of_cluster_a = json!({"matchLabels": {"io.cilium.k8s.policy.cluster": "a"}});
+    let accept = rule("Accept", json!({"namespaces": of_cluster_a}));
+    let deny = rule("Deny", json!({"namespaces": {}}));
+
+    let listeners: Vec<_> = server
+        .addresses()
+        .iter()
+        .map(|&address| (address, sctp_listen(server.host(), address)))
+        .collect();
+
+    for (rules, is_allowed) in [([&deny, &accept], false), ([&accept, &deny], true)] {
+        let policy = json!({
+            "apiVersion": "policy.networking.k8s.io/v1beta1",
+            "kind": "ClusterNetworkPolicy",
+            "metadata": {"name": "diameter"},
+            "spec": {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}, "ingress": rules},
+        });
+        mesh.b.apply("admin.yaml", &policy.to_string()).unwrap();
+
+        for (address, listener) in &listeners {
+            wait_until(&format!("the policy to apply to {address}"), || {
+                let stream = sctp_connect(client(mesh), *address);
+                let accepted = stream.and_then(|_stream| listener.accept());
+                accepted.is_ok() == is_allowed
+            });
+        }
+    }
+    mesh.b.delete("admin.yaml").unwrap();
+    println!("SCTP: the order of the rules in the Admin tier decides");
 }
 
 pub(crate) fn the_service_fails_over(mesh: &Mesh) {
