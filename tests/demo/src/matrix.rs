@@ -20,6 +20,7 @@
 //!
 //! Afterwards, `cargo xtask docs` updates `docs/guarantees.md`.
 
+mod admin_policy;
 mod agreement;
 mod borders;
 mod clients;

@@ -238,7 +238,9 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             backend: B,
             reason: "Clients prefer clusters whose records are current.",
         },
-        Fault::LabelChange | Fault::LabelChangeNeededPods if client.needs_admin_role => {
+        Fault::LabelChange | Fault::LabelChangeNeededPods | Fault::AdminPolicy
+            if client.needs_admin_role =>
+        {
             Expectation::Denied {
                 deadline: RESTART_DEADLINE,
                 reason: "The policy no longer allows these requests.",
@@ -301,6 +303,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         | Fault::FifthUplink
         | Fault::UnnumberedInterface
         | Fault::ForeignRoute
+        | Fault::AdminPolicy
         | Fault::LabelChange
         | Fault::LabelChangeNeededPods
         | Fault::AgentUpgrade
@@ -404,6 +407,11 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
             "The connection is reset if replacing the process takes more than 5 s.",
         ),
 
+        Fault::AdminPolicy if client.needs_admin_role => interrupted(
+            &[A, B, C],
+            Ending::ErrorOrSilence,
+            "The policy denies the connection, so its packets are dropped.",
+        ),
         Fault::LabelChange | Fault::LabelChangeNeededPods
             if client.needs_admin_role && matches!(client.policy, Policy::Port | Policy::Mtls) =>
         {
@@ -454,6 +462,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::Backlog
         | Fault::Drain
         | Fault::TunneledStore
+        | Fault::AdminPolicy
         | Fault::LabelChange
         | Fault::LabelChangeNeededPods
         | Fault::AgentUpgrade
@@ -498,6 +507,7 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         | Fault::DeletedBackendNeededPods
         | Fault::Drain
         | Fault::TunneledStore
+        | Fault::AdminPolicy
         | Fault::LabelChange
         | Fault::LabelChangeNeededPods
         | Fault::AgentUpgrade

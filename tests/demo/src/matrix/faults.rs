@@ -11,6 +11,7 @@ use landbridge_lab::requirement::Requirement;
 use landbridge_lab::{Impairment, Share, WAIT_TIMEOUT, try_wait_until};
 use rustix::process::{Signal, kill_process};
 
+use super::admin_policy;
 use super::borders::{DETOUR_BORDERS, TRANSIT_BORDERS};
 use super::clients::{Backend, Client};
 use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
@@ -115,6 +116,8 @@ pub enum Fault {
     TunneledStore,
     /// The client pod loses its label `role: admin`, and so gets a new identity
     LabelChange,
+    /// A `ClusterNetworkPolicy` in cluster a denies the admin ports of the backends without naming a cluster, and passes the other traffic on. One in cluster b accepts all of the clients' traffic
+    AdminPolicy,
     /// The agents of the clients' node and of the node in cluster b are replaced
     AgentUpgrade,
     /// New proxies take over on the clients' node and on the node in cluster b
@@ -181,7 +184,11 @@ impl Fault {
     /// Whether a kind of client runs during this fault.
     pub fn applies_to(self, client: Client) -> bool {
         // The clients with the admin role differ from the others only if the role is revoked.
-        !client.needs_admin_role || matches!(self, Self::LabelChange | Self::LabelChangeNeededPods)
+        !client.needs_admin_role
+            || matches!(
+                self,
+                Self::LabelChange | Self::LabelChangeNeededPods | Self::AdminPolicy
+            )
     }
 
     /// Returns why this machine cannot inject the fault, or `None` if it can.
@@ -329,6 +336,7 @@ impl Fault {
                 Self::Drain.inject(scene)?;
             }
             Self::LabelChange | Self::LabelChangeNeededPods => scene.label_client(CLIENT_LABELS)?,
+            Self::AdminPolicy => admin_policy::apply(scene)?,
             Self::AgentUpgrade => {
                 scene.cluster_mut(Backend::A).restart_agent(0)?;
                 scene.cluster_mut(Backend::B).restart_agent(0)?;
@@ -415,6 +423,7 @@ impl Fault {
             Self::CutDirectPath | Self::LossyDirectPath => borders::mend_direct_path(scene)?,
             Self::Drain => scene.operate(&["undrain", "b"])?,
             Self::LabelChange | Self::LabelChangeNeededPods => scene.label_client(ADMIN_LABELS)?,
+            Self::AdminPolicy => admin_policy::delete(scene)?,
             Self::DeadServerProxy | Self::LostCertificates => {
                 scene.cluster_mut(Backend::B).restart_agent(0)?;
             }
