@@ -26,6 +26,7 @@ jobs:
           - soak mcs
           - soak any-network
           - soak gateway
+          - soak network-policy
           - soak upgrade
           - soak etcd
           - release && cargo xtask soak release target/releases/landbridge-*

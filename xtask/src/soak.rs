@@ -19,7 +19,7 @@ pub(crate) struct Args {
     /// Duration of the random scenarios
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..), required_unless_present = "rest")]
     minutes: Option<u32>,
-    /// `matrix`, `upgrade`, `kubernetes`, `mcs`, `any-network`, `gateway`, `cilium`, `release` or `etcd` with its options, or more options of the scenarios, such as --seed 7
+    /// `matrix`, `upgrade`, `kubernetes`, `mcs`, `any-network`, `gateway`, `network-policy`, `cilium`, `release` or `etcd` with its options, or more options of the scenarios, such as --seed 7
     #[arg(
         value_name = "ARGS",
         trailing_var_arg = true,
@@ -51,6 +51,9 @@ Examples:
   # Run the conformance suite of the Gateway API
   cargo xtask soak gateway
 
+  # Run the conformance suite of ClusterNetworkPolicy
+  cargo xtask soak network-policy
+
   # Connect to a real Cilium cluster, and replace Cilium at the end
   cargo xtask soak cilium
 
@@ -78,6 +81,10 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
         Some("kubernetes") => &setup::KUBERNETES_TESTS,
         Some("mcs") => &[Extra::Kubernetes, Extra::Programs(&setup::MCS_TESTS)],
         Some("gateway") => &[Extra::Kubernetes, Extra::Programs(&setup::GATEWAY_TESTS)],
+        Some("network-policy") => &[
+            Extra::Kubernetes,
+            Extra::Programs(&setup::NETWORK_POLICY_TESTS),
+        ],
         Some("cilium") => &setup::CILIUM_CLUSTER,
         Some("any-network" | "release") => &[Extra::Kubernetes],
         _ => &[],
@@ -86,7 +93,10 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     if is_named_suite {
         setup::install(extras)?;
         cargo::build_programs(&[&cargo::PROGRAMS[..], &["landbridge-soak"]].concat())?;
-        let needs_image = matches!(suite, Some("any-network" | "mcs" | "gateway" | "cilium"));
+        let needs_image = matches!(
+            suite,
+            Some("any-network" | "mcs" | "gateway" | "network-policy" | "cilium")
+        );
         if needs_image {
             images::write_debug()?;
         }

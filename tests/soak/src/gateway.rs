@@ -11,7 +11,7 @@ use landbridge_lab::{
     Programs, install_busybox, install_program, write_images,
 };
 
-use landbridge_soak::two_clusters::{cluster_values, kubectl};
+use landbridge_soak::two_clusters::{install_alone, kubectl};
 
 const PROFILES: &str =
     "GATEWAY-HTTP,GATEWAY-GRPC,GATEWAY-TLS,GATEWAY-TCP,GATEWAY-UDP,MESH-HTTP,MESH-GRPC";
@@ -129,33 +129,10 @@ fn install(cluster: &Kubernetes, programs: &Programs, suite: &Path, images: &Pat
             suite.join("source/config/crd/standard").display()
         ),
     )?;
-    for archive in [images, &programs.folder().join("../images/landbridge.tar")] {
-        cluster.import_images(archive)?;
-    }
-    let values = [
-        "apiserver.replicas=1".to_owned(),
-        "gatewayAPI.enabled=true".to_owned(),
-        format!("loadBalancer.pool={{{}}}", POOL.join("-")),
-        "cni.confPath=/opt/cni/net.d".to_owned(),
-        format!("cgroup.hostRoot={}", Kubernetes::cgroup_root()),
-    ];
-    let mut command = cluster.control_plane().command(programs.clusterctl())?;
-    command
-        .args([
-            "install",
-            "--context",
-            "a",
-            "--wait",
-            "--set",
-            &values.join(","),
-        ])
-        .args(cluster_values(cluster).split(' '))
-        .env("KUBECONFIG", cluster.kubeconfig());
-    ensure!(command.status()?.success(), "Landbridge is not installed");
-    kubectl(
-        cluster,
-        "rollout status deployment/coredns --namespace=kube-system --timeout=5m",
-    )?;
+    cluster.import_images(images)?;
+
+    let pool = format!("loadBalancer.pool={{{}}}", POOL.join("-"));
+    install_alone(cluster, programs, &["gatewayAPI.enabled=true", &pool])?;
     Ok(cluster.wait_for("condition=Accepted", &["gatewayclass/landbridge"])?)
 }
 

@@ -11,6 +11,7 @@ mod kvstore_faults;
 mod lab_churn;
 mod matrix;
 mod mcs;
+mod network_policy;
 mod random_seeds;
 mod release;
 mod resources;
@@ -49,6 +50,7 @@ enum Command {
     Matrix(matrix::Args),
     Mcs(mcs::Args),
     Gateway(gateway::Args),
+    NetworkPolicy(network_policy::Args),
     Cilium(cilium::Args),
     Upgrade(upgrade::Args),
     Release(release::Args),
@@ -77,6 +79,7 @@ fn main() -> ExitCode {
         Some(Command::Matrix(args)) => matrix::run(args),
         Some(Command::Mcs(args)) => mcs::run(args),
         Some(Command::Gateway(args)) => gateway::run(args),
+        Some(Command::NetworkPolicy(args)) => network_policy::run(args),
         Some(Command::Cilium(args)) => cilium::run(args),
         Some(Command::Upgrade(args)) => upgrade::run(args),
         Some(Command::Release(args)) => release::run(args),

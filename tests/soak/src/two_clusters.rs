@@ -253,3 +253,29 @@ pub fn expect_answers(cluster: &Kubernetes, target: SocketAddr, clusters: &str) 
     );
     Ok(())
 }
+
+/// Installs the chart with one apiserver and further `values` in the only cluster of a lab, and
+/// waits until its pods have a network.
+pub fn install_alone(cluster: &Kubernetes, programs: &Programs, values: &[&str]) -> Result<()> {
+    cluster.import_images(&programs.folder().join("../images/landbridge.tar"))?;
+
+    let cgroup_root = format!("cgroup.hostRoot={}", Kubernetes::cgroup_root());
+    let lab_values = [
+        "apiserver.replicas=1",
+        "cni.confPath=/opt/cni/net.d",
+        &cgroup_root,
+    ];
+    let mut command = cluster.control_plane().command(programs.clusterctl())?;
+    command
+        .args(["install", "--context", "a", "--wait", "--set"])
+        .arg([&lab_values, values].concat().join(","))
+        .args(cluster_values(cluster).split(' '))
+        .env("KUBECONFIG", cluster.kubeconfig());
+    ensure!(command.status()?.success(), "Landbridge is not installed");
+
+    kubectl(
+        cluster,
+        "rollout status deployment/coredns --namespace=kube-system --timeout=5m",
+    )?;
+    Ok(())
+}

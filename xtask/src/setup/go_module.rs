@@ -82,6 +82,15 @@ pub(crate) const GATEWAY_TESTS: GoModule = GoModule {
     ..PLAIN
 };
 
+pub(crate) const NETWORK_POLICY_TESTS: GoModule = GoModule {
+    folder: "network-policy",
+    name: "the conformance suite of the Network Policy API",
+    packages: &[".", "./agnhost"],
+    minutes: 4,
+    source: Some("sigs.k8s.io/network-policy-api"),
+    ..PLAIN
+};
+
 pub(crate) const ETCD: GoModule = GoModule {
     folder: "etcd",
     name: "etcd 3.7",
