@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, U
 use std::path::Path;
 use std::thread;
 
+use landbridge_bpf_loader::evict_service_flows;
 use landbridge_demo::Mesh;
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Flags, Host, Lab, LabName, Programs, WAIT_TIMEOUT, by_size, wait_until};
@@ -398,6 +399,16 @@ fn connections_survive_their_first_node(edge: &mut Edge) {
     let mut streams: Vec<_> = (0..40)
         .map(|number| edge.call(number % 2).unwrap().0)
         .collect();
+
+    // A node that has lost its NAT entries tries the second choice, and must get the packets back.
+    for node in ["a1", "a2"] {
+        let pins = edge.mesh.lab.host(node).unwrap().bpf_folder().unwrap();
+        evict_service_flows(&pins).unwrap();
+        for stream in &mut streams {
+            exchange(stream, 1_000);
+        }
+    }
+
     let mut under_load = |event: &mut dyn FnMut()| {
         thread::scope(|scope| {
             for stream in &mut streams {

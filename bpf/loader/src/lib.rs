@@ -99,7 +99,7 @@ pub use nodes::Nodes;
 #[cfg(feature = "trial")]
 pub use object::Build;
 #[cfg(feature = "trial")]
-pub use pinned_ipcache::{PinnedIpcache, pinned_entries};
+pub use pinned_ipcache::{PinnedIpcache, evict_service_flows, pinned_entries};
 #[cfg(feature = "trial")]
 pub use pinned_memory::{memory_of_maps, pinned_memory};
 pub use prefilter::PrefilterMap;

@@ -1,16 +1,19 @@
-//! Reads the maps of a datapath that another process writes. For benchmarks and tests.
+//! Accesses the maps of a datapath that another process writes. For benchmarks and tests.
 
 use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::path::Path;
 
 use aya::maps::{Map, MapData};
-use landbridge_bpf_maps::{Address, CidrKey, IpcacheEntry, PolicyEntry, PolicyKey};
+use landbridge_bpf_maps::{
+    Address, CidrKey, IpcacheEntry, PolicyEntry, PolicyKey, ServiceFlow, ServiceFlowKey,
+};
 
 use crate::error::MapError;
 use crate::ipcache::Ipcache;
 use crate::map_specs::{
-    self, BACKENDS, CIDRS, ENCRYPTED, IPCACHE, IPCACHE_REST, MAGLEV, POLICY, ROUTERS, SERVICES,
+    self, BACKENDS, CIDRS, ENCRYPTED, IPCACHE, IPCACHE_REST, MAGLEV, POLICY, ROUTERS,
+    SERVICE_FLOWS, SERVICES,
 };
 use crate::mmap_array::MmapArray;
 use crate::services::{ServiceMaps, Services};
@@ -39,6 +42,22 @@ impl PinnedIpcache {
     pub fn get(&self, address: &Address) -> Result<Option<IpcacheEntry>, MapError> {
         self.0.get(address)
     }
+}
+
+/// Deletes the NAT entries of all service connections, as the kernel may do when their map is full.
+///
+/// # Errors
+/// [`MapError`] if the map cannot be read or written.
+pub fn evict_service_flows(pins: &Path) -> Result<(), MapError> {
+    let path = upgrade::directory(pins).join(MAPS).join(SERVICE_FLOWS);
+    let data = MapData::from_pin(path).map_err(MapError::reading(SERVICE_FLOWS))?;
+    let mut map =
+        KernelMap::<ServiceFlowKey, ServiceFlow>::new(SERVICE_FLOWS, 0, Map::LruHashMap(data))?;
+
+    for key in map.entries()?.keys() {
+        map.remove(key)?;
+    }
+    Ok(())
 }
 
 /// Dumps the pinned BPF maps whose content depends on other clusters (addresses, CIDRs, policies

@@ -25,6 +25,9 @@ impl ServiceKey {
     /// The `scope` value of `SERVICES` entries that describe no service, and only record that an
     /// address is a node IP. See [`ServiceKey::node_address`].
     pub const NODE_ADDRESS: u8 = 2;
+    /// The scope of entries that no client connects to. They list the backends on other nodes that
+    /// may have an open connection of an external client which this node does not know.
+    pub const SECOND_CHOICE: u8 = 3;
     /// The address in the key of a `NodePort`, which stands for every IPv4 address of every node.
     pub const NODE_PORT: Address = Address::from_ipv4([0; 4]);
     /// The address in the key of a `NodePort`, which stands for every IPv6 address of every node.

@@ -10,18 +10,58 @@
 //! else uses, and sets the VNI to [`identity::DSR`]:
 //!
 //! ```text
-//!  02 A A A A A   02 A A A P P      A: the last eight bytes of the address, P: the port
+//!  02 A A A A A   D A A A P P      A: the last eight bytes of the address, P: the port, D: 02 + 4 × detours
 //! ```
 //!
 //! - Each packet has all that the second node needs. So any first node may forward any packet of a connection.
 //! - A packet needs no more room than in any tunnel.
 //! - The last eight bytes of an address are enough, because the pods of a node share the first eight with their gateway.
 //! - Only the tunnels of known nodes count. Nothing that a client can put into its own packet has a meaning.
+//!
+//! # Connections that a router moves
+//!
+//! A node that gets the middle of a TCP connection selects the backend by consistent hashing. That is the
+//! wrong one if the connection's own backend has been drained since, or if a better one has been added.
+//! The node of the selected backend notices that, because it has no NAT entry. It passes the packet on to
+//! the [second choice](landbridge_bpf_maps::ServiceKey::SECOND_CHOICE): the best backend on another node,
+//! as if nothing were drained (Olteanu and others, "Stateless Datacenter Load-balancing with Beamer", NSDI
+//! 2018, call this daisy chaining).
 
 use landbridge_bpf_maps::{Address, IpcacheEntry, NodeNumber, ServiceFlow, identity};
 
+use crate::packet::{Flow, protocol, tcp};
+
 /// The first byte of a MAC address that is neither multicast nor assigned by a vendor.
 const LOCAL_MAC: u8 = 2;
+/// The position of the number of detours in the first byte of the second MAC address.
+const DETOURS_SHIFT: u8 = 2;
+
+/// How often a packet may be passed on. The second detour returns it to the first choice, whose
+/// backend still has the connection if the node has merely lost the NAT entry.
+pub const MAX_DETOURS: u8 = 2;
+
+/// Whether a packet belongs to a TCP connection that has been opened earlier, or is an ICMP error
+/// about one.
+#[inline(always)]
+#[must_use]
+pub const fn continues_connection(flow: &Flow) -> bool {
+    flow.protocol == protocol::TCP && flow.tcp_flags & tcp::SYN == 0
+}
+
+/// Returns how often a packet with these MAC addresses has been passed on.
+#[inline(always)]
+#[must_use]
+pub const fn detours(macs: [u32; 3]) -> u8 {
+    macs[1].to_ne_bytes()[2] >> DETOURS_SHIFT
+}
+
+/// Adds the number of detours to the MAC addresses from [`encode`].
+#[inline(always)]
+#[must_use]
+pub const fn with_detours([first, middle, last]: [u32; 3], detours: u8) -> [u32; 3] {
+    let count = u32::from_ne_bytes([0, 0, detours << DETOURS_SHIFT, 0]);
+    [first, middle | count, last]
+}
 
 /// Whether a client is external to all clusters. Only external clients get direct server return,
 /// because clients in the mesh use tunnels and have identities.

@@ -54,7 +54,7 @@ use crate::services::frontends::{BackendScope, Frontend};
 use crate::services::nearest_backends::{Nearness, retain_nearest};
 
 /// All backends that a service may use.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct Candidates<'a> {
     pub(crate) backends: Vec<Candidate<'a>>,
     /// The clusters in which the service exists, keyed by cluster ID.
@@ -66,6 +66,7 @@ pub(crate) struct Candidates<'a> {
 }
 
 /// The failover priority, weight and backend health of one cluster in which a service exists.
+#[derive(Clone)]
 pub(crate) struct Member<'a> {
     pub(crate) name: &'a ClusterName,
     pub(crate) is_peer: bool,
@@ -81,6 +82,7 @@ pub(crate) struct Member<'a> {
     pub(crate) timeout_shift: u8,
 }
 
+#[derive(Clone)]
 pub(crate) struct Candidate<'a> {
     pub(crate) cluster: u16,
     /// The backend's share of its normal traffic: less than [`Ramp::ALL`] during a drain or a slow
@@ -229,6 +231,45 @@ impl Candidates<'_> {
 
     /// Selects the backends of a frontend, and fills in the `settings` that depend on them.
     pub(crate) fn select(
+        &self,
+        service: &LocalService,
+        frontend: &Frontend<'_>,
+        settings: ServiceSettings,
+    ) -> ServiceSpec {
+        if frontend.key.scope != ServiceKey::SECOND_CHOICE {
+            return self.select_for_clients(service, frontend, settings);
+        }
+
+        let spec = self
+            .without_drains()
+            .select_for_clients(service, frontend, settings);
+        self.dsr.second_choices(spec)
+    }
+
+    /// Returns the candidates as they would be without drains and slow starts. A forced drain stays
+    /// in effect, because its backends must not get any traffic.
+    fn without_drains(&self) -> Self {
+        let mut candidates = self.clone();
+        if self.backends.iter().any(|backend| backend.is_removed) {
+            return candidates;
+        }
+
+        for backend in &mut candidates.backends {
+            backend.share = Ramp::ALL;
+        }
+        for health in candidates
+            .clusters
+            .values_mut()
+            .flat_map(|cluster| &mut cluster.health)
+        {
+            health.shares = health.healthy * u64::from(Ramp::ALL);
+            health.largest_share = if health.healthy > 0 { Ramp::ALL } else { 0 };
+            health.is_starting = false;
+        }
+        candidates
+    }
+
+    fn select_for_clients(
         &self,
         service: &LocalService,
         frontend: &Frontend<'_>,

@@ -140,7 +140,7 @@ fn scaled_within_clusters(backends: &BTreeMap<Destination, BackendShare>) -> Vec
 }
 
 /// Returns the smallest weights with the same proportions, from 1 to [`MAX_WEIGHT`].
-fn reduced(weights: Vec<u64>) -> Vec<u64> {
+pub(super) fn reduced(weights: Vec<u64>) -> Vec<u64> {
     let largest = weights.iter().copied().max().unwrap_or_default();
     let divisor = weights.iter().copied().fold(0, gcd);
     let reduced = |weight: u64| {

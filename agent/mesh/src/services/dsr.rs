@@ -5,14 +5,15 @@
 //! host network. It is also used for services with a connection limit, because the ingress node
 //! counts connections by their replies.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use landbridge_bpf_maps::{Address, Algorithm, ServiceKey};
+use landbridge_bpf_maps::{Address, Algorithm, Backend, ServiceKey};
 use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_kvstore_schema::{ClusterName, ForwardingMode, LocalService};
 
 use super::Services;
+use super::backend_weights::reduced;
 use crate::{LocalNode, MeshNode, ServiceSpec};
 
 /// Settings of an agent for direct server return.
@@ -43,7 +44,7 @@ impl DsrSettings {
 }
 
 /// The backends of a service that can reply to external clients with direct server return.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(crate) struct DsrBackends {
     mode: ForwardingMode,
     addresses: BTreeSet<Address>,
@@ -103,6 +104,35 @@ impl DsrBackends {
         self.has_protocol(protocol) && self.addresses.contains(address)
     }
 
+    /// Reduces a TCP frontend to its [second choices](ServiceKey::SECOND_CHOICE): the backends that
+    /// reply directly, which are all on other nodes. Their order for each connection stays the same.
+    pub(crate) fn second_choices(&self, mut spec: ServiceSpec) -> ServiceSpec {
+        let all_weights = weights_by_group(&spec.backends);
+
+        spec.standby.clear();
+        spec.backends
+            .retain(|backend| backend.weight > 0 && self.includes(&backend.address, TCP));
+        for backend in &mut spec.backends {
+            backend.has_dsr = 1;
+        }
+
+        // A group competes with the sum of its weights, so the remaining backends take over the rest.
+        if spec.settings.algorithm == Algorithm::MaglevByGroup {
+            let remaining_weights = weights_by_group(&spec.backends);
+            let scaled = spec.backends.iter().map(|backend| {
+                let group = backend.group();
+                let share = (u64::from(backend.weight) << u16::BITS) / remaining_weights[&group];
+                share * all_weights[&group]
+            });
+
+            let weights = reduced(scaled.collect());
+            for (backend, weight) in spec.backends.iter_mut().zip(weights) {
+                backend.weight = u16::try_from(weight).unwrap_or(u16::MAX);
+            }
+        }
+        spec
+    }
+
     /// Sets the DSR flag on each backend in `spec` that can reply directly to clients. Does nothing
     /// unless the frontend `key` is external and its protocol uses DSR.
     pub(crate) fn mark(&self, key: &ServiceKey, mut spec: ServiceSpec) -> ServiceSpec {
@@ -118,4 +148,12 @@ impl DsrBackends {
         }
         spec
     }
+}
+
+fn weights_by_group(backends: &[Backend]) -> BTreeMap<u16, u64> {
+    let mut weights = BTreeMap::new();
+    for backend in backends {
+        *weights.entry(backend.group()).or_default() += u64::from(backend.weight);
+    }
+    weights
 }

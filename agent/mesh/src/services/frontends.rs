@@ -18,8 +18,8 @@ use std::num::NonZeroU16;
 
 use landbridge_bpf_maps::{Address, ServiceKey};
 use landbridge_kvstore_schema::{
-    ExternalAccess, LocalPort, LocalService, NamespacedName, Protocol, RequestBalancing,
-    TrafficPolicy,
+    BalanceAlgorithm, ExternalAccess, ForwardingMode, LocalPort, LocalService, NamespacedName,
+    Protocol, RequestBalancing, TrafficPolicy,
 };
 
 use crate::maps::protocol_numbers;
@@ -104,7 +104,29 @@ impl From<TrafficPolicy> for BackendScope {
 
 /// Returns all frontends of a service. If two have the same map key, callers must use the first.
 pub(crate) fn frontends_of(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
-    at_cluster_ips(service).chain(at_other_addresses(service))
+    at_cluster_ips(service)
+        .chain(at_other_addresses(service))
+        .chain(second_choices(service))
+}
+
+/// Returns the [entries](ServiceKey::SECOND_CHOICE) that find the backends of TCP connections which a
+/// router has moved to another node. They have backends only with direct server return.
+fn second_choices(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
+    let can_move = service.balance.algorithm == BalanceAlgorithm::Maglev
+        && service.balance.forwarding_mode != Some(ForwardingMode::Snat)
+        && service.external.traffic == TrafficPolicy::Cluster;
+
+    combinations(&service.external.addresses, &service.ports)
+        .filter(move |(_, port)| can_move && port.protocol == Protocol::Tcp)
+        .flat_map(|(address, port)| {
+            at(
+                address,
+                port.port,
+                port,
+                ServiceKey::SECOND_CHOICE,
+                BackendScope::All,
+            )
+        })
 }
 
 fn at_cluster_ips(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {

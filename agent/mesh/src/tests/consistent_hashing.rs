@@ -4,7 +4,8 @@ use landbridge_bpf_maps::{AffinityEntry, AffinityKey, Backend, ServiceEntry, Ser
 use landbridge_bpf_verdict::rendezvous::{best_position, weight_slots};
 use landbridge_bpf_verdict::selection::Services;
 use landbridge_kvstore_schema::{
-    BalanceAlgorithm, Drains, LandbridgeRecord, LoadBalancing, LocalService, Protocol, Ramp,
+    BalanceAlgorithm, Drains, ExternalAccess, ForwardingMode, LandbridgeRecord, LoadBalancing,
+    LocalService, Protocol, Ramp,
 };
 
 use super::fixture::*;
@@ -12,6 +13,7 @@ use crate::Mesh;
 
 const HTTP: Port = ("http", Protocol::Tcp, 80);
 const VIP: &str = "10.96.0.10";
+const EXTERNAL_IP: &str = "192.0.2.10";
 const CONNECTIONS: u32 = 2_000;
 
 const ON_A1: &str = "10.1.1.9";
@@ -45,11 +47,15 @@ impl Services for Maps {
 
 /// Returns the backend that the datapath selects for each connection.
 fn selected_backends(mesh: &mut Mesh) -> Vec<Backend> {
+    selected_at(mesh, VIP, ServiceKey::INTERNAL)
+}
+
+fn selected_at(mesh: &mut Mesh, frontend: &str, scope: u8) -> Vec<Backend> {
     let key = ServiceKey {
-        address: address(VIP),
+        address: address(frontend),
         port: [0, 80],
         protocol: 6,
-        scope: ServiceKey::INTERNAL,
+        scope,
     };
     let spec = mesh.desired().services[&key].clone();
     let backends = spec.backends;
@@ -98,7 +104,12 @@ fn mesh_with_maglev(balance: LoadBalancing) -> Mesh {
         ports: vec![local_port(HTTP)],
         global: true,
         shared: true,
+        external: ExternalAccess {
+            addresses: [ip(EXTERNAL_IP)].into(),
+            ..ExternalAccess::default()
+        },
         balance: LoadBalancing {
+            forwarding_mode: Some(ForwardingMode::Dsr),
             algorithm: BalanceAlgorithm::Maglev,
             ..balance
         },
@@ -436,6 +447,38 @@ fn a_gradual_drain_of_the_preferred_cluster_moves_only_its_own_connections() {
             });
             assert_eq!(moved.count(), 0, "{spillover:?}, {event:?}");
             before = after;
+        }
+    }
+}
+
+#[test]
+fn the_second_choice_is_the_backend_that_a_connection_had_before_a_drain() {
+    let events = [
+        Event::NodeDrains(0),
+        Event::NodeDrains(500),
+        Event::ClusterDrains(0),
+    ];
+
+    for weights in [&[][..], &[20, 60, 20]] {
+        for event in events {
+            let mut mesh = mesh_with_weights(weights, 0);
+            mesh.settings_mut().dsr.clusters = [cluster("b"), cluster("c")].into();
+            let owners = selected_at(&mut mesh, EXTERNAL_IP, ServiceKey::EXTERNAL);
+
+            event.apply(&mut mesh);
+            let second_choices = selected_at(&mut mesh, EXTERNAL_IP, ServiceKey::SECOND_CHOICE);
+
+            // This node knows the connections of its own backend.
+            let connections = owners.iter().zip(second_choices);
+            for (owner, second_choice) in
+                connections.filter(|(owner, _)| owner.address != address(ON_A1))
+            {
+                assert_eq!(
+                    second_choice.address, owner.address,
+                    "{weights:?} {event:?}"
+                );
+                assert_eq!(second_choice.has_dsr, 1);
+            }
         }
     }
 }

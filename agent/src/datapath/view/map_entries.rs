@@ -139,7 +139,7 @@ impl NodeState<'_> {
         let mut listing = Limited::new(limit);
         for (key, spec) in known_services
             .iter()
-            .filter(|(key, _)| key.scope != ServiceKey::NODE_ADDRESS)
+            .filter(|(key, _)| matches!(key.scope, ServiceKey::INTERNAL | ServiceKey::EXTERNAL))
         {
             if filter.has(key.address)
                 || spec

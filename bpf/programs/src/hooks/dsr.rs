@@ -25,12 +25,14 @@ use landbridge_bpf_verdict::{
 use crate::config::{overlay_interface, overlay_mtu, router_of};
 use crate::packet::events::{trace, trace_arrival};
 use crate::packet::external_results::observe_external;
-use crate::packet::frame::{Dropped, OrDrop, Outcome, apply_hop, finish, read_packet};
+use crate::packet::frame::{
+    Dropped, OrDrop, Outcome, apply_hop, finish, is_ttl_expired, read_packet,
+};
 use crate::packet::tail_calls::{TailCallArgs, tail_call};
 use crate::packet::tunnel::{
     TUNNEL_KEY_SET, TunnelKey, node_underlay, read_tunnel_key, set_tunnel_key,
 };
-use crate::services::nat::{accept_backend, dnat_to, track_request};
+use crate::services::nat::{accept_backend, dnat_to, find_detour_global, track_request};
 use crate::state::edge::is_dsr_sender;
 use crate::state::fences::{confirmed_epoch, required_epoch};
 use crate::state::metrics::count;
@@ -52,9 +54,15 @@ pub fn dsr_arrival(ctx: TcContext) -> i32 {
 #[inline(always)]
 pub fn forward(ctx: &TcContext, flow: &mut Flow, backend: &ServiceFlow, peer: u32) -> Outcome {
     to_result(forward_dsr_global(ctx.skb.skb, flow, backend, peer)).or_drop(OUT)?;
+    Ok(to_tunnel(ctx))
+}
+
+/// Returns the action that sends a packet, whose tunnel key is set, into the tunnel.
+#[inline(always)]
+fn to_tunnel(ctx: &TcContext) -> i32 {
     ctx.set_mark(TUNNEL_KEY_SET);
     // SAFETY: the helper takes only integer arguments.
-    Ok(unsafe { bpf_redirect(overlay_interface(), 0) } as i32)
+    unsafe { bpf_redirect(overlay_interface(), 0) as i32 }
 }
 
 /// Prepares a client's packet for the tunnel to its backend's node, on behalf of [`forward`].
@@ -151,6 +159,22 @@ fn arrive(ctx: &TcContext) -> Outcome {
     let Ok(macs) = ctx.load(0) else {
         return dropped(Reason::INVALID_PACKET);
     };
+
+    let mut receiver = ServiceFlow::default();
+    let detours = dsr::detours(macs);
+    if !is_ttl_expired(&flow)
+        && find_detour_global(&raw const flow, detours.into(), &raw mut receiver) != 0
+    {
+        to_result(pass_on_global(
+            ctx.skb.skb,
+            &raw const flow,
+            &raw const receiver,
+            detours.into(),
+        ))
+        .or_drop(OUT)?;
+        return Ok(to_tunnel(ctx));
+    }
+
     let (address, port) = dsr::decode(macs, &router_of(flow.version));
     let backend = TriedBackend {
         address,
@@ -169,7 +193,6 @@ fn arrive(ctx: &TcContext) -> Outcome {
 
     // Store the NAT entries that give replies the service address as their source, and rewrite this
     // packet's destination to the backend.
-    let mut receiver = ServiceFlow::default();
     if !accept_backend(&flow, &backend, &mut receiver).or_drop(IN)? {
         return dropped(Reason::UNKNOWN_TARGET);
     }
@@ -180,6 +203,35 @@ fn arrive(ctx: &TcContext) -> Outcome {
     }
     .write(ctx);
     tail_call(ctx, Step::ExternalPolicy, IN)
+}
+
+/// Prepares a packet that has made `detours` detours for another one, to the node of `backend`. This
+/// node keeps no state for the connection. Returns a drop reason, or 0 on success.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn pass_on_global(
+    skb: *mut __sk_buff,
+    flow: *const Flow,
+    backend: *const ServiceFlow,
+    detours: u32,
+) -> u64 {
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid.
+    let (Some(flow), Some(backend)) = (unsafe { (flow.as_ref(), backend.as_ref()) }) else {
+        return Reason::INVALID_PACKET.0.into();
+    };
+    let ctx = TcContext::new(skb);
+
+    let pass_on = || {
+        Maps.remember_ports(flow);
+        let node = ipcache_entry(&backend.address).node;
+        set_tunnel_key(&ctx, &node_underlay(node)?, identity::DSR)?;
+
+        let macs = dsr::with_detours(dsr::encode(backend), (detours as u8).wrapping_add(1));
+        apply_hop(&ctx, flow.version, &macs)?;
+        count(Reason::FORWARDED, OUT, ctx.len());
+        Ok(())
+    };
+    pass_on().map_or_else(|reason: Reason| reason.0.into(), |()| 0)
 }
 
 /// Returns 1 if the forwarding node may have selected a deleted pod whose IP the pod at `interface`

@@ -13,7 +13,7 @@ use landbridge_bpf_maps::{
 use landbridge_bpf_verdict::{
     Candidates, Connections, ConntrackStatus, Flow, Fragment, Fragments, ServiceFlows,
     conntrack::{is_syn, to_nanoseconds},
-    dsr::is_outsider,
+    dsr::{MAX_DETOURS, continues_connection, is_outsider},
     handshake::is_whole_syn,
     packet::protocol,
     selection::{Request, Services},
@@ -36,6 +36,7 @@ use crate::services::sockets::{called_service, translation_of_datagram, translat
 use crate::services::tries::{self, EXISTING, NEW, count_failure};
 use crate::services::{
     Maps as ServiceMaps, advance_turn, find_service, has_backend_of, is_allowed_source, is_service,
+    service,
 };
 use crate::state::connections::{track_reply, track_request_global};
 use crate::state::owners::Slot;
@@ -142,6 +143,7 @@ pub fn find_external_backend(
     let assign = |flow: &Flow, receiver: &mut ServiceFlow| {
         let outcome = assign_external_global(flow, receiver);
         let outcome = avoid_ejected(flow, Client::EXTERNAL.tag().into(), receiver, outcome);
+        take_over_global(flow, receiver, outcome);
         check_dsr_global(flow, receiver, outcome)
     };
 
@@ -710,6 +712,98 @@ fn assign(
             u64::from(reason.0)
         }
     }
+}
+
+/// Replaces the backend that [`assign_external_global`] has selected with the second choice, if the
+/// packet continues a connection and the backend is on this node. That backend would be known if it
+/// had the connection. Always returns 0.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn take_over_global(
+    flow: *const Flow,
+    receiver: *mut ServiceFlow,
+    outcome: u64,
+) -> u64 {
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the receiver exclusively.
+    let (Some(flow), Some(receiver)) = (unsafe { (flow.as_ref(), receiver.as_mut()) }) else {
+        return 0;
+    };
+
+    if outcome == NEW
+        && continues_connection(flow)
+        && !receiver.has_dsr()
+        && is_outsider(sender_entry(&flow.origin))
+    {
+        let flow_key = request_key(flow, 0);
+        select_in(ServiceKey::SECOND_CHOICE, reloaded(&flow_key), receiver);
+    }
+    0
+}
+
+/// Returns 1 if a packet that another node has sent here with direct server return belongs to a
+/// connection that no backend on this node has, and writes the backend to try next to `receiver`.
+/// `detours` says how often the packet has been passed on already.
+#[unsafe(no_mangle)]
+#[inline(never)]
+pub extern "C" fn find_detour_global(
+    flow: *const Flow,
+    detours: u32,
+    receiver: *mut ServiceFlow,
+) -> u64 {
+    // SAFETY: the verifier guarantees that pointer arguments are null or valid, and the caller
+    // lends the receiver exclusively.
+    let (Some(flow), Some(receiver)) = (unsafe { (flow.as_ref(), receiver.as_mut()) }) else {
+        return 0;
+    };
+    if !continues_connection(flow) || detours >= MAX_DETOURS.into() {
+        return 0;
+    }
+
+    let flow_key = request_key(flow, 0);
+    let flow_key = reloaded(&flow_key);
+    if let Some(known) = Maps.service_flow(flow_key) {
+        *receiver = known;
+        if !known.has_dsr() {
+            return 0;
+        }
+        // The router used to send the connection to this node, which therefore knows its backend.
+        // After a detour, however, the packet may have come from there.
+        if detours == 0 {
+            return 1;
+        }
+    }
+
+    // If the second choice does not have the connection either, return to the first one.
+    let scope = if detours == 0 {
+        ServiceKey::SECOND_CHOICE
+    } else {
+        ServiceKey::EXTERNAL
+    };
+    u64::from(select_in(scope, flow_key, receiver) && receiver.has_dsr())
+}
+
+/// Writes the backend that consistent hashing selects for a connection in the frontend's `scope` to
+/// `receiver`. Returns false, and leaves `receiver` unchanged, if there is none.
+#[inline(always)]
+fn select_in(scope: u8, flow_key: &ServiceFlowKey, receiver: &mut ServiceFlow) -> bool {
+    let key = service_key(flow_key, scope);
+    let Some(service) = service(&key) else {
+        return false;
+    };
+    let position = consistent_position_global(service, &raw const key, flow_key, 0);
+    if position == NONE {
+        return false;
+    }
+
+    // SAFETY: the kernel keeps the entry while the program runs, and user space replaces entries whole.
+    let service = unsafe { &*service };
+    let index = service.first_backend.wrapping_add(position as u32);
+    let Some(backend) = ServiceMaps.backend(index) else {
+        return false;
+    };
+    *receiver = entry_of(service, index, backend);
+    true
 }
 
 /// Adjusts the `outcome` of the backend selection in [`assign_external_global`], and returns it.

@@ -10,6 +10,7 @@ use landbridge_bpf_maps::{
 use landbridge_bpf_verdict::{
     Flow, ServiceFlows,
     conntrack::to_nanoseconds,
+    dsr::continues_connection,
     handshake::{Event, MIN_TIMEOUT, Rank, State, is_whole_syn},
     hash::Hash,
     packet::protocol,
@@ -664,7 +665,11 @@ pub extern "C" fn redirect_global(
     let flow_key = reloaded(&flow_key);
     let now = to_nanoseconds(flow.time);
     if service_nat::existing_backend(&Maps, &Redirected(backend), flow, flow_key, now, receiver) {
-        return EXISTING;
+        // A packet that has come back from this node's second choice replaces that choice.
+        let has_returned = receiver.has_dsr() && continues_connection(flow);
+        if !has_returned {
+            return EXISTING;
+        }
     }
 
     receiver.address = backend.address;
