@@ -9,6 +9,7 @@
 //! - The speaker connects only when it knows all of its routes, and the BPF maps have been written.
 //! - When the agent stops, the connections just close. Routers then keep the routes (graceful
 //!   restart), and the datapath answers their BFD packets until the next agent takes over.
+//! - `landbridge-agent cleanup` ends that wait (`withdrawal`).
 //! - The protocols are in the crate `landbridge-bgp`, and the plan comes from `agent/mesh`.
 
 mod connection;
@@ -17,6 +18,7 @@ mod liveness;
 mod peer;
 mod stand_in;
 mod status;
+pub(crate) mod withdrawal;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -34,6 +36,7 @@ use tracing::{Instrument as _, info_span};
 use self::peer::Peer;
 use self::stand_in::StandIns;
 pub(crate) use self::status::SpeakerStatus;
+use self::withdrawal::SessionFile;
 use crate::datapath::OpenDatapath;
 use crate::node::NodeContext;
 
@@ -65,6 +68,7 @@ struct Speaker {
     /// The peers that are saying goodbye. A successor waits, so that only one uses their addresses.
     ending: BTreeSet<PeerId>,
     tasks: JoinSet<PeerId>,
+    session_file: SessionFile,
 }
 
 /// Adds the speaker's task, its section of the node report and its problems. `has_kept_datapath`
@@ -103,6 +107,7 @@ pub(crate) fn start(
         peers: BTreeMap::new(),
         ending: BTreeSet::new(),
         tasks: JoinSet::new(),
+        session_file: SessionFile::new(&node.settings.socket),
     };
     node.tasks.add("BGP speaker", speaker.run());
     Ok(status)
@@ -134,6 +139,7 @@ impl Speaker {
     /// Starts, updates and ends peers, so that they match the latest plan.
     fn follow_plan(&mut self) {
         let plan = self.plan.borrow_and_update().clone().unwrap_or_default();
+        self.session_file.save(&plan);
 
         let removed = self
             .peers

@@ -35,6 +35,13 @@ use crate::services::address_announcer;
 pub struct CleanupArgs {
     #[command(flatten)]
     places: Places,
+    /// Unix socket of the agent, whose directory has its BGP sessions
+    #[arg(
+        long,
+        value_name = "PATH",
+        default_value = "/run/landbridge/agent.sock"
+    )]
+    socket: PathBuf,
     /// Additional directory to delete (repeatable)
     #[arg(long, value_name = "DIR")]
     delete: Vec<PathBuf>,
@@ -85,6 +92,10 @@ impl CleanupArgs {
         } = &self.places;
         // The directory's lock proves that no agent is running, which would recreate everything.
         let state = StateDir::open(state_dir)?;
+
+        // Routers have to stop sending traffic before the node stops forwarding it.
+        crate::bgp::withdrawal::withdraw_all(&self.socket).await;
+
         if let Some(dirs) = self.places.cni_dirs() {
             dirs.remove()?;
         }

@@ -170,6 +170,29 @@ impl BgpScene {
         });
     }
 
+    /// Stops a node's agent, and removes Landbridge from the node.
+    fn clean_up(&self, node: &str) {
+        let host = self.host(node);
+        self.signal(node, "landbridge-agent", Signal::TERM);
+
+        wait_until(&format!("the cleanup of {node}"), || {
+            let agent = Programs::beside_this().unwrap().agent();
+            let mut command = host.command(agent).unwrap();
+            command.arg("cleanup");
+            command
+                .arg("--state-dir")
+                .arg(host.data_folder().unwrap().join("agent"));
+            command
+                .arg("--socket")
+                .arg(host.data_folder().unwrap().join("agent.sock"));
+            command.arg("--bpf-dir").arg(host.bpf_folder().unwrap());
+
+            let output = command.output().unwrap();
+            let log = String::from_utf8_lossy(&output.stderr).into_owned();
+            output.status.success().then_some(()).ok_or(log)
+        });
+    }
+
     /// Stops an agent, and starts it again after the clients have opened `downtime` connections.
     fn restart_agent(
         &mut self,
@@ -226,6 +249,10 @@ fn a_router_keeps_the_routes_while_an_agent_restarts() {
     scene.apply_service("Local");
     scene.expect_routes_to(&["a1", "a2"]);
 
+    // The restart time is longer than this waits.
+    scene.clean_up("a2");
+    scene.expect_routes_to(&["a1"]);
+
     scene.apply_password("wrong");
     let status = scene.expect("status a", "that both sides have the same password");
     assert!(!status.contains("wrong") && !scene.mesh.a.log_tails().contains(PASSWORD));
@@ -270,20 +297,26 @@ mod full {
             assert!(open.iter().all(OpenConnection::works));
         }
 
+        /// The router moves connections at each step. Some belong to the drained backend, and some
+        /// were opened while it was drained.
         fn check_drain(&self) {
-            let open = OpenConnection::open_many(&self.host("b1"), targets(), OPEN_CONNECTIONS);
+            let mut open = Vec::new();
             let clients = NewConnections::start(&self.host("b1"), targets());
 
             for (command, nodes) in [("drain", &["a1", "a3"][..]), ("undrain", &NODES)] {
+                open.extend(OpenConnection::open_many(
+                    &self.host("b1"),
+                    targets(),
+                    OPEN_CONNECTIONS,
+                ));
+
                 self.assert_exit(&format!("{command} a/a2"), 0, "");
                 let start = Instant::now();
                 self.expect_routes_to(nodes);
                 println!("{command}: the routes changed after {:?}", start.elapsed());
 
                 clients.expect_more(100);
-                // A node that takes a connection over never selects a drained backend, so the
-                // connections of a2's backend can still break.
-                assert_few_are_broken(open.iter().filter(|connection| connection.node != "a2"));
+                assert_few_are_broken(open.iter());
             }
         }
 

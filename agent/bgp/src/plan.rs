@@ -9,6 +9,7 @@ use std::time::Duration;
 use landbridge_kvstore_schema::{
     BgpTransport, IpPrefix, NamespacedName, RouteAttributes, RouterAddress,
 };
+use serde::{Deserialize, Serialize};
 
 /// The desired BGP state of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -27,7 +28,7 @@ impl BgpPlan {
 }
 
 /// The settings that determine the two IP addresses of a session.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PeerId {
     pub router: RouterAddress,
     /// The source address, which takes precedence over `source_interface`.
@@ -44,7 +45,7 @@ pub struct PlannedSession {
 }
 
 /// The settings of a BGP session. A change needs a new connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SessionSettings {
     pub local_asn: u32,
     /// The router's AS number. `None` accepts any number.
@@ -57,7 +58,7 @@ pub struct SessionSettings {
 }
 
 /// A set of address families. BGP uses only their unicast routes.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Families {
     pub ipv4: bool,
     pub ipv6: bool,

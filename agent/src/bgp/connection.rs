@@ -79,7 +79,11 @@ impl<'a> Connection<'a> {
         let end = connection.exchange(restart).await;
 
         // The session is over in any case, so it does not matter if the router misses the reason.
-        let _ = timeout(CLOSE_TIMEOUT, connection.close()).await;
+        let _ = timeout(
+            CLOSE_TIMEOUT,
+            close(&mut connection.stream, &connection.session),
+        )
+        .await;
         end.unwrap_or_else(ConnectionEnd::Failed)
     }
 
@@ -181,20 +185,23 @@ impl<'a> Connection<'a> {
              does not wait after an earlier error"
         )
     }
-
-    /// Sends the remaining output, and waits until the router closes its side.
-    ///
-    /// Closing a socket with unread input would send a reset, which can overtake a NOTIFICATION.
-    async fn close(&mut self) -> io::Result<()> {
-        self.stream.write_all(self.session.output()).await?;
-        self.stream.shutdown().await?;
-        tokio::io::copy(&mut self.stream, &mut tokio::io::sink())
-            .await
-            .map(drop)
-    }
 }
 
-async fn connect(endpoints: Endpoints, transport: &BgpTransport) -> anyhow::Result<TcpStream> {
+/// Sends the session's remaining output, and waits until the router closes its side.
+///
+/// Closing a socket with unread input would send a reset, which can overtake a NOTIFICATION.
+pub(super) async fn close(stream: &mut TcpStream, session: &Session) -> io::Result<()> {
+    stream.write_all(session.output()).await?;
+    stream.shutdown().await?;
+    tokio::io::copy(stream, &mut tokio::io::sink())
+        .await
+        .map(drop)
+}
+
+pub(super) async fn connect(
+    endpoints: Endpoints,
+    transport: &BgpTransport,
+) -> anyhow::Result<TcpStream> {
     let router = endpoints.router_at(transport.port);
     let socket = open_socket(endpoints, router, transport)?;
 
