@@ -94,6 +94,7 @@ async fn set_up(config: &Config) -> anyhow::Result<PreparedTasks> {
         &uplinks,
         pods,
         settings.routing,
+        settings.has_node_routes,
         settings.ports,
         settings.mtu,
     )

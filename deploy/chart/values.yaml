@@ -110,7 +110,8 @@ tunnelProtocol: vxlan
 # UDP port for tunnels, with the same constraints as `tunnelProtocol`. 0 selects 8472, or 6081 for
 # Geneve
 tunnelPort: 0
-# Must be false, because Landbridge does not install routes in `native` mode
+# In `native` mode, add a route to the pods of each node in the same layer 2 network. Your routers
+# still need routes to the pods of other nodes
 autoDirectNodeRoutes: false
 # Interfaces that connect to other nodes and external networks, such as `eth0,eth1` or `eth+`.
 # Applies to all nodes. `!wg0` excludes an interface. Defaults to all interfaces with a route

@@ -30,6 +30,7 @@ mod launcher;
 mod layer7;
 mod monitoring;
 mod name_service;
+mod node_routes;
 mod outages;
 mod payloads;
 mod pod_records;

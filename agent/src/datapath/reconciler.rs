@@ -1013,6 +1013,7 @@ impl Reconciler {
             remote_nodes.map(|nodes| RemoteNodes {
                 nodes,
                 unroutable: &unroutable,
+                attached_networks: self.datapath.attached_networks(),
                 mtus: self.mesh.path_mtus(),
                 encryption: self.mesh.encryption(),
             }),
@@ -1063,6 +1064,7 @@ impl Reconciler {
                 .is_some_and(|prefilter| !prefilter.is_empty());
             problems.extend(self.datapath.interface_problems(has_prefilter));
         }
+        problems.extend(self.datapath.node_route_problem());
         problems.extend_from_slice(&self.gateway_problems);
         problems.extend(self.record_waits.problem());
         problems.extend(self.missing_records_problem());

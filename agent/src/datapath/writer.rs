@@ -33,7 +33,7 @@ use crate::host::node_network::{
 };
 use crate::host::pod_network::PodNetwork;
 use crate::host::proxy_namespace::PROXY_INTERFACE;
-use crate::host::routes::{self, Route, RouteTable};
+use crate::host::routes::{self, AttachedNetwork, Route, RouteTable};
 use crate::host::sysctl::set_ipv6;
 
 /// The first reason code for dropped packets. Lower codes describe forwarded packets (Cilium,
@@ -59,8 +59,9 @@ pub(crate) struct DatapathWriter {
     filter_damage: FilterDamage,
     /// This agent's routes in the kernel.
     routes: RouteTable,
-    /// The routes whose last update the kernel rejected, so that each failure is logged only once.
-    refused_routes: RouteTable,
+    attached_networks: Vec<AttachedNetwork>,
+    /// The routes whose last update the kernel rejected, each with the error.
+    refused_routes: BTreeMap<IpPrefix, (Route, String)>,
     /// The IPs whose security identity has changed recently, each with the time of the change.
     relabelled: BTreeMap<Address, Instant>,
     /// When old identity changes were last removed from `relabelled`.
@@ -125,12 +126,13 @@ impl DatapathWriter {
             faults,
             delay: None,
             routes: routes::read(&netlink, routes::MAIN_TABLE).await?,
+            attached_networks: read_attached_networks(&netlink, network, &uplinks).await?,
             netlink,
             network,
             uplinks,
             unserved_interfaces: Vec::new(),
             filter_damage: FilterDamage::default(),
-            refused_routes: RouteTable::new(),
+            refused_routes: BTreeMap::new(),
             relabelled: BTreeMap::new(),
             relabelled_pruned_at: Instant::now(),
             failed_writes: 0,
@@ -390,7 +392,7 @@ impl DatapathWriter {
         desired: &RouteTable,
         may_be_gone: impl Fn(&IpPrefix, &Route) -> bool,
     ) {
-        self.refused_routes.retain(|prefix, route| {
+        self.refused_routes.retain(|prefix, (route, _)| {
             let is_planned = desired.contains_key(prefix) || may_be_gone(prefix, route);
             !is_planned || desired.get(prefix) != self.routes.get(prefix)
         });
@@ -404,12 +406,23 @@ impl DatapathWriter {
                 }
                 // Only log a failed route change, because the next route check retries it.
                 Err(error) => {
-                    if self.refused_routes.insert(prefix, route).is_none() {
-                        warn!(error = chain(&error), "route not changed, retrying");
+                    let error = chain(&error);
+                    if !self.refused_routes.contains_key(&prefix) {
+                        warn!(error, "route not changed, retrying");
                     }
+                    self.refused_routes.insert(prefix, (route, error));
                 }
             }
         }
+    }
+
+    /// Returns a problem if the kernel refuses a route through another node.
+    pub(crate) fn node_route_problem(&self) -> Option<Problem> {
+        let mut refusals = self.refused_routes.values();
+        let (_, error) = refusals.find(|(route, _)| route.gateway.is_some())?;
+
+        let text = format!("the pods of another node may be unreachable: {error}");
+        Some(Problem::new(&checks::NODE_OBJECTS, text))
     }
 
     /// Frees the memory that a large change has left unused in the copies of the maps and the routes.
@@ -421,7 +434,14 @@ impl DatapathWriter {
     /// Reads this agent's routes from the kernel again, in case another program has changed them.
     pub(crate) async fn reload_routes(&mut self) -> Result<(), NetlinkError> {
         self.routes = routes::read(&self.netlink, routes::MAIN_TABLE).await?;
+        self.attached_networks =
+            read_attached_networks(&self.netlink, self.network, &self.uplinks).await?;
         Ok(())
+    }
+
+    /// Returns the networks of the uplinks in which other nodes get a route as the next hop.
+    pub(crate) fn attached_networks(&self) -> &[AttachedNetwork] {
+        &self.attached_networks
     }
 
     /// Restores the kernel parameters and the settings of the overlay interface, if another program
@@ -578,4 +598,22 @@ impl DatapathWriter {
             edge,
         })
     }
+}
+
+async fn read_attached_networks(
+    netlink: &Netlink,
+    network: NodeNetwork,
+    uplinks: &Uplinks,
+) -> Result<Vec<AttachedNetwork>, NetlinkError> {
+    if !network.has_node_routes {
+        return Ok(Vec::new());
+    }
+
+    let mut networks = routes::attached_networks(netlink).await?;
+    networks.retain(|network| {
+        uplinks
+            .iter()
+            .any(|uplink| uplink.index == network.interface)
+    });
+    Ok(networks)
 }

@@ -91,6 +91,7 @@ impl TunnelRoutes {
     ) -> Result<(), NetlinkError> {
         let route = Route {
             interface: None,
+            gateway: None,
             source: None,
             mtu: None,
         };
@@ -113,6 +114,7 @@ impl TunnelRoutes {
         table.follow(plan, |node| {
             Some(Route {
                 interface: Some(device),
+                gateway: None,
                 source: Some(node.source?),
                 mtu: None,
             })
@@ -287,6 +289,7 @@ mod tests {
     fn route_to(node: &EncryptedNode) -> Option<Route> {
         Some(Route {
             interface: Some(7),
+            gateway: None,
             source: Some(node.source?),
             mtu: None,
         })

@@ -69,6 +69,8 @@ pub(crate) struct NodeNetwork {
     /// Index of the overlay interface.
     pub(crate) overlay: u32,
     pub(crate) routing: Routing,
+    /// Whether the agent adds routes to the pods of the nodes in its own networks.
+    pub(crate) has_node_routes: bool,
     /// MTU of pod interfaces in bytes.
     pub(crate) pod_mtu: u32,
     /// Largest packet that fits into a tunnel to another node of the cluster, in bytes.
@@ -94,6 +96,7 @@ impl NodeNetwork {
         uplinks: &Uplinks,
         pods: PodNetwork,
         routing: Routing,
+        has_node_routes: bool,
         ports: PortSettings,
         mtu: Option<u32>,
     ) -> Result<Self, NodeNetworkError> {
@@ -149,6 +152,7 @@ impl NodeNetwork {
         Ok(Self {
             overlay,
             routing,
+            has_node_routes,
             pod_mtu,
             overlay_mtu,
             overlay_mtu4: mtu - OVERLAY_OVERHEAD,

@@ -4,11 +4,13 @@
 //! 10.1.1.3 dev lb4f1b…                               a pod of this node
 //! unreachable 10.1.1.0/24                            addresses of this node that no pod has
 //! 10.2.3.0/24 dev lb_vxlan src 10.1.1.1 mtu 1450     all pods of another node
+//! 10.1.2.0/24 via 172.30.1.2 dev eth0                the same with `--direct-node-routes`
 //! ```
 //!
 //! The agent marks its routes with a protocol number. It finds them again after a restart, and never changes
 //! other routes.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -29,6 +31,8 @@ pub(crate) struct Route {
     /// The index of the outgoing interface, or `None` for an `unreachable` route, for which the
     /// kernel returns ICMP errors.
     pub(crate) interface: Option<u32>,
+    /// The next hop, if the route leads to another node without a tunnel.
+    pub(crate) gateway: Option<IpAddr>,
     /// Source address of packets that the node itself sends.
     pub(crate) source: Option<IpAddr>,
     /// The route's MTU in bytes, if it is smaller than the interface MTU.
@@ -37,10 +41,18 @@ pub(crate) struct Route {
 
 impl Route {
     /// Returns whether the route leads to the pods of another node. The agent sets a preferred
-    /// source address only on such routes.
+    /// source address or a gateway only on such routes.
     pub(crate) const fn is_to_node(&self) -> bool {
-        self.source.is_some()
+        self.source.is_some() || self.gateway.is_some()
     }
+}
+
+/// A network that is directly attached to an interface.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct AttachedNetwork {
+    pub(crate) prefix: IpPrefix,
+    /// The index of the interface.
+    pub(crate) interface: u32,
 }
 
 /// The agent's routes in one routing table, keyed by destination prefix.
@@ -109,6 +121,40 @@ pub(crate) async fn read(netlink: &Netlink, table: u32) -> Result<RouteTable, Ne
     Ok(routes.await?.into_iter().collect())
 }
 
+/// Reads the networks that the node reaches without a router, with the most specific one first.
+///
+/// # Errors
+/// [`NetlinkError`] if the kernel refuses the request.
+pub(crate) async fn attached_networks(
+    netlink: &Netlink,
+) -> Result<Vec<AttachedNetwork>, NetlinkError> {
+    let mut networks = netlink.routes(|message| attached_network(&message)).await?;
+    networks.sort_by_key(|network| Reverse(network.prefix.len()));
+    Ok(networks)
+}
+
+fn attached_network(message: &RouteMessage) -> Option<AttachedNetwork> {
+    let is_in_main_table = message
+        .attributes
+        .contains(&RouteAttribute::Table(MAIN_TABLE));
+    if !is_in_main_table || message.header.kind != RouteType::Unicast {
+        return None;
+    }
+
+    let mut interface = None;
+    for attribute in &message.attributes {
+        match attribute {
+            RouteAttribute::Oif(index) => interface = Some(*index),
+            RouteAttribute::Gateway(_) | RouteAttribute::Via(_) => return None,
+            _ => {}
+        }
+    }
+    Some(AttachedNetwork {
+        prefix: foreign_destination(message)?,
+        interface: interface?,
+    })
+}
+
 /// Adds, replaces or removes a route in the kernel routing table `table`.
 ///
 /// # Errors
@@ -149,6 +195,13 @@ fn message(table: u32, prefix: IpPrefix, route: Route) -> RouteMessage {
             .destination_prefix(prefix.network(), prefix.len())
             .build(),
     };
+
+    if let Some(gateway) = route.gateway {
+        message.header.scope = RouteScope::Universe;
+        message
+            .attributes
+            .push(RouteAttribute::Gateway(gateway.into()));
+    }
 
     message.header.protocol = PROTOCOL;
     // Pass the table number as an attribute, because the header's table field has only 8 bits.
@@ -208,11 +261,13 @@ fn from_message(message: &RouteMessage, table: u32) -> Option<(IpPrefix, Route)>
     }
 
     let mut interface = None;
+    let mut gateway = None;
     let mut source = None;
     let mut mtu = None;
     for attribute in &message.attributes {
         match attribute {
             RouteAttribute::PrefSource(address) => source = ip(address),
+            RouteAttribute::Gateway(address) => gateway = ip(address),
             RouteAttribute::Oif(index) => interface = Some(*index),
             RouteAttribute::Metrics(metrics) => {
                 mtu = metrics.iter().find_map(|metric| match metric {
@@ -236,6 +291,7 @@ fn from_message(message: &RouteMessage, table: u32) -> Option<(IpPrefix, Route)>
         destination(message)?,
         Route {
             interface,
+            gateway,
             source,
             mtu,
         },
@@ -272,6 +328,7 @@ mod tests {
                 let source = source.map(|other| address(is_v4, u8::from(other), 1));
                 Route {
                     interface,
+                    gateway: source.filter(|_| interface == Some(1)),
                     source,
                     mtu: source.map(|_| 1450),
                 }
@@ -357,6 +414,7 @@ mod tests {
             prefix,
             Route {
                 interface: Some(3),
+                gateway: None,
                 source: None,
                 mtu: None,
             },

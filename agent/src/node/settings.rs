@@ -25,6 +25,7 @@ pub(crate) struct NodeSettings {
     /// An upper limit for the MTU of the uplinks, in bytes.
     pub(crate) mtu: Option<u32>,
     pub(crate) routing: Routing,
+    pub(crate) has_node_routes: bool,
     pub(crate) ports: PortSettings,
     pub(crate) masquerade: bool,
     pub(crate) masquerade_ports: RangeInclusive<u16>,
@@ -87,6 +88,10 @@ pub(crate) struct NetworkArgs {
     /// How packets reach pods on other nodes
     #[arg(long, value_name = "MODE", value_enum, default_value_t = Routing::Overlay)]
     routing: Routing,
+
+    /// With direct routing, add a route to the pods of each node in the same layer 2 network
+    #[arg(long)]
+    direct_node_routes: bool,
 
     /// Tunnel protocol: vxlan or geneve. Must be the same on all nodes of all connected clusters
     #[arg(long, value_name = "PROTOCOL", default_value = "vxlan")]
@@ -201,6 +206,11 @@ impl NodeSettings {
         } else {
             network.routing
         };
+        let has_node_routes = network.direct_node_routes && !network.chained;
+        ensure!(
+            !has_node_routes || routing == Routing::Direct,
+            "--direct-node-routes needs --routing=direct"
+        );
         let masquerade = network.masquerade && !network.chained;
 
         Ok(Self {
@@ -210,6 +220,7 @@ impl NodeSettings {
             uplinks: network.uplinks,
             mtu: network.mtu,
             routing,
+            has_node_routes,
             ports,
             masquerade,
             masquerade_ports: network.masquerade_ports,

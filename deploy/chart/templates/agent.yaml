@@ -1,5 +1,5 @@
-{{- if .Values.autoDirectNodeRoutes }}
-{{- fail "autoDirectNodeRoutes: Landbridge adds no routes to other nodes; use routingMode=tunnel, or let your network route the pods" }}
+{{- if and .Values.autoDirectNodeRoutes (ne .Values.routingMode "native") }}
+{{- fail "autoDirectNodeRoutes: also set routingMode=native, because tunnels need no such routes" }}
 {{- end }}
 {{- if and .Values.migration.enabled (or (ne .Values.ipam.mode "cluster-pool") (eq (include "landbridge.replacesKubeProxy" .) "true")) }}
 {{- fail "migration.enabled: also set kubeProxyReplacement=false, ipam.mode=cluster-pool and a second range for pods" }}
@@ -145,6 +145,9 @@ spec:
             - {name: LANDBRIDGE_AGENT_MTU, value: {{ quote . }}}
             {{- end }}
             - {name: LANDBRIDGE_AGENT_ROUTING, value: {{ if eq .Values.routingMode "native" }}direct{{ else }}overlay{{ end }}}
+            {{- if .Values.autoDirectNodeRoutes }}
+            - {name: LANDBRIDGE_AGENT_DIRECT_NODE_ROUTES, value: "true"}
+            {{- end }}
             - {name: LANDBRIDGE_AGENT_TUNNEL_PROTOCOL, value: {{ .Values.tunnelProtocol | default "vxlan" | quote }}}
             {{- if .Values.tunnelPort }}
             - {name: LANDBRIDGE_AGENT_TUNNEL_PORT, value: {{ .Values.tunnelPort | quote }}}

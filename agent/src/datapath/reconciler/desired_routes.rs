@@ -10,7 +10,7 @@ use landbridge_kvstore_schema::IpPrefix;
 use crate::host::node_network::NodeNetwork;
 use crate::host::node_network::Routing;
 use crate::host::pod_cidr::PodCidr;
-use crate::host::routes::{Route, RouteTable};
+use crate::host::routes::{AttachedNetwork, Route, RouteTable};
 
 /// The smallest MTU that IPv6 allows, in bytes (RFC 8200, section 5).
 const MIN_IPV6_MTU: u32 = 1280;
@@ -23,10 +23,12 @@ pub(super) struct RemoteNodes<'a> {
     pub(super) unroutable: &'a [IpPrefix],
     pub(super) mtus: &'a PathMtus,
     pub(super) encryption: &'a Encryption,
+    /// The networks in which nodes get a route without a tunnel. Empty without `--direct-node-routes`.
+    pub(super) attached_networks: &'a [AttachedNetwork],
 }
 
 /// Computes the kernel routes that the agent needs: a route to each local pod, and to the pod CIDRs
-/// of remote nodes that are reached through a tunnel. The rest of the local pod CIDR is
+/// of remote nodes that are reached through a tunnel or as a next hop. The rest of the local pod CIDR is
 /// unreachable, so that a packet to a deleted pod does not loop back to the network that sent it.
 ///
 /// The load balancer IPs that this node announces are routed to the overlay interface, because the
@@ -50,15 +52,23 @@ pub(super) fn desired_routes(
             .map(|(prefix, route)| (*prefix, *route))
     };
     let mut routes: RouteTable = match remote_nodes {
-        Some(nodes) => through_overlay(network, cidr, nodes),
-        None => current_overlay_routes()
+        Some(nodes) => {
+            // The route of an encrypted node replaces the route that would bypass the tunnel.
+            let mut routes = through_next_hops(cidr, nodes);
+            routes.extend(through_overlay(network, cidr, nodes));
+            routes
+        }
+        None => current
+            .iter()
             .filter(|(_, route)| route.is_to_node())
+            .map(|(prefix, route)| (*prefix, *route))
             .collect(),
     };
 
     if let Some(announced) = announced {
         let route = Route {
             interface: Some(network.overlay),
+            gateway: None,
             source: None,
             mtu: None,
         };
@@ -72,6 +82,7 @@ pub(super) fn desired_routes(
 
     let unreachable_route = Route {
         interface: None,
+        gateway: None,
         source: None,
         mtu: None,
     };
@@ -92,6 +103,7 @@ pub(super) fn desired_routes(
     for (address, interface) in pods {
         let route = Route {
             interface: Some(interface),
+            gateway: None,
             source: None,
             mtu: None,
         };
@@ -99,6 +111,41 @@ pub(super) fn desired_routes(
             cidr.of_each_family(address)
                 .map(|address| (IpPrefix::host(address), route)),
         );
+    }
+    routes
+}
+
+/// Returns a route to each pod CIDR whose node has an address of the same IP family in an attached
+/// network. The routers of the underlay have to know the pod CIDRs of all other nodes.
+fn through_next_hops(cidr: PodCidr, remote: RemoteNodes<'_>) -> RouteTable {
+    let route_via = |gateway: IpAddr| {
+        let mut networks = remote.attached_networks.iter();
+        let network = networks.find(|network| network.prefix.contains(gateway))?;
+
+        Some(Route {
+            interface: Some(network.interface),
+            gateway: Some(gateway),
+            source: None,
+            mtu: None,
+        })
+    };
+
+    let mut routes = RouteTable::new();
+    if remote.attached_networks.is_empty() {
+        return routes;
+    }
+
+    for node in remote.nodes {
+        for prefix in node
+            .pod_cidrs()
+            .filter(|prefix| cidr.has_family_of(prefix.network()))
+        {
+            let route = node
+                .internal_ips()
+                .filter(|address| address.is_ipv4() == prefix.network().is_ipv4())
+                .find_map(route_via);
+            routes.extend(route.map(|route| (prefix, route)));
+        }
     }
     routes
 }
@@ -149,6 +196,7 @@ fn through_overlay(
                 .min(network.overlay_mtu);
             let route = Route {
                 interface: Some(network.overlay),
+                gateway: None,
                 source: Some(source),
                 mtu: Some(mtu),
             };
@@ -173,6 +221,7 @@ mod tests {
         NodeNetwork {
             overlay: OVERLAY,
             routing,
+            has_node_routes: false,
             pod_mtu: 1450,
             overlay_mtu: 1450,
             overlay_mtu4: 1450,
@@ -209,6 +258,7 @@ mod tests {
         let remote_nodes = RemoteNodes {
             nodes: &nodes,
             unroutable: &aliases,
+            attached_networks: &[],
             mtus: &PathMtus::default(),
             encryption: &Encryption::new(nodes[0].name.cluster.clone(), 1500, &[].into()),
         };
@@ -248,6 +298,7 @@ mod tests {
         let routes_with = |routing, cidr: PodCidr, nodes, announced| {
             let route = |interface, source| Route {
                 interface: Some(interface),
+                gateway: None,
                 source,
                 mtu: None,
             };
@@ -279,6 +330,7 @@ mod tests {
         let of_node = Some(RemoteNodes {
             nodes: &nodes,
             unroutable: &[],
+            attached_networks: &[],
             mtus: &mtus,
             encryption: &plain,
         });

@@ -75,7 +75,7 @@ struct SettingRule {
     text: &'static str,
 }
 
-const SETTINGS: [SettingRule; 40] = [
+const SETTINGS: [SettingRule; 39] = [
     SettingRule {
         key: "enable-hubble",
         values: &["true"],
@@ -177,12 +177,6 @@ const SETTINGS: [SettingRule; 40] = [
         values: &["always", "never"],
         outcome: Missing,
         text: "pods are isolated exactly if a policy selects them",
-    },
-    SettingRule {
-        key: "auto-direct-node-routes",
-        values: &["true"],
-        outcome: Differs,
-        text: "Landbridge adds no routes to other nodes, so the values select tunnels. Open UDP port 8472 between the nodes",
     },
     SettingRule {
         key: "ipam",
@@ -359,7 +353,7 @@ const NOT_WITH_CHAINING: [(&str, &[&str], &str); 8] = [
 ];
 
 /// Maps each Cilium setting to the equivalent value of the Landbridge chart.
-const VALUES: [(&str, &str); 26] = [
+const VALUES: [(&str, &str); 27] = [
     ("cluster-name", "cluster.name"),
     ("cluster-id", "cluster.id"),
     ("max-connected-clusters", "clustermesh.maxConnectedClusters"),
@@ -369,6 +363,7 @@ const VALUES: [(&str, &str); 26] = [
         "clustermesh.enableEndpointSliceSynchronization",
     ),
     ("routing-mode", "routingMode"),
+    ("auto-direct-node-routes", "autoDirectNodeRoutes"),
     ("tunnel-protocol", "tunnelProtocol"),
     ("tunnel-port", "tunnelPort"),
     ("kube-proxy-replacement", "kubeProxyReplacement"),
@@ -560,7 +555,6 @@ impl CiliumCluster {
     pub(super) fn assess(&self) -> Assessment {
         let mut findings = self.setting_findings();
         findings.extend(self.chaining_findings());
-        findings.extend(self.direct_routes_finding());
         findings.extend(self.policy_findings());
         findings.extend(self.address_objects.iter().flat_map(bgp_gaps));
         findings.extend(self.pool_findings());
@@ -633,20 +627,6 @@ impl CiliumCluster {
             }
         }
         findings
-    }
-
-    fn adds_direct_routes(&self) -> bool {
-        self.setting("auto-direct-node-routes") == Some("true")
-    }
-
-    /// Reports a cluster in a mesh that cannot change to tunnels alone.
-    fn direct_routes_finding(&self) -> Option<Finding> {
-        (self.adds_direct_routes() && self.store_service.is_some()).then(|| Finding {
-            outcome: Missing,
-            text: "auto-direct-node-routes=true in a mesh: the cluster would use tunnels, while its Cilium peers use \
-                   native routing"
-                .to_owned(),
-        })
     }
 
     /// Reports unusable pools and L2 policies, and the load balancer addresses that would be lost.
@@ -803,8 +783,6 @@ impl CiliumCluster {
         }
         if let Some(mode) = self.chaining_mode() {
             set("cni.chainingMode", json!(mode));
-        } else if self.adds_direct_routes() {
-            set("routingMode", json!("tunnel"));
         }
         if self.setting("default-lb-service-ipam") == Some("none") {
             set("loadBalancer.isDefault", json!(false));
@@ -969,8 +947,8 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_whose_nodes_added_routes_to_each_other_gets_tunnels() {
-        let mut cluster = with_settings(json!({
+    fn a_cluster_whose_nodes_added_routes_to_each_other_keeps_doing_so() {
+        let cluster = with_settings(json!({
             "routing-mode": "native",
             "auto-direct-node-routes": "true",
             "bpf-lb-algorithm": "maglev",
@@ -978,15 +956,13 @@ mod tests {
         }));
 
         let values = cluster.assess().values.unwrap();
-        assert_eq!(values["routingMode"], "tunnel");
+        assert_eq!(values["routingMode"], "native");
+        assert_eq!(values["autoDirectNodeRoutes"], true);
         assert_eq!(
             values["loadBalancer"],
             json!({"algorithm": "maglev", "isDefault": false})
         );
         Values::new(&[values]).unwrap();
-
-        cluster.store_service = Some("NodePort".to_owned());
-        assert_eq!(cluster.assess().values, None);
     }
 
     #[test]
