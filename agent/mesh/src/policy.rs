@@ -65,7 +65,7 @@ use std::sync::Arc;
 
 use landbridge_bpf_maps::{
     Address, Direction, Endpoint, KeyForms, PolicyEntry, PolicyKey, PolicySet, PolicyVerdict,
-    identity,
+    RankedRule, identity,
 };
 use landbridge_kvstore_schema::{
     Alias, ClusterId, ClusterName, DnsPattern, Labels, LocalPod, NamedPort, NamespacedName,
@@ -189,6 +189,8 @@ struct ResolvedPolicy {
     egress_default_allow: bool,
     /// The tier of a `ClusterNetworkPolicy`. It is `None` for other policies, and after merging.
     tier: Option<Tier>,
+    /// Whether this denies all traffic in place of a policy that is unreadable or too large.
+    is_blocking: bool,
 }
 
 /// A set of IP families.
@@ -884,7 +886,15 @@ impl Policies {
     /// policy is reported as the cause.
     fn block(&mut self, subject: &Subject, map: FullMap) -> ResolvedPolicy {
         let policies = self.active.remove(subject).unwrap_or_default();
-        if let Some((name, _)) = policies.into_iter().max_by_key(|(_, rules)| rules.len()) {
+
+        if let Some(name) = merger::policy_without_rank(&policies) {
+            self.peer_problems.push(Problem::TooManyRanks {
+                policy: PolicyName::of_record(name),
+                limit: RankedRule::RANKS,
+            });
+            self.active
+                .insert(subject.clone(), blocked_by(vec![name.clone()]));
+        } else if let Some((name, _)) = policies.into_iter().max_by_key(|(_, rules)| rules.len()) {
             self.without_room.insert(name.clone(), map);
             self.active.insert(subject.clone(), blocked_by(vec![name]));
         }
@@ -931,9 +941,13 @@ fn room_for_rules(
 
 /// Returns the active policies of a pod whose traffic the given policies block.
 fn blocked_by(policies: Vec<NamespacedName>) -> ActivePolicies {
+    let blocking = ResolvedPolicy {
+        is_blocking: true,
+        ..ResolvedPolicy::deny_all()
+    };
     policies
         .into_iter()
-        .map(|name| (name, ResolvedPolicy::deny_all()))
+        .map(|name| (name, blocking.clone()))
         .collect()
 }
 

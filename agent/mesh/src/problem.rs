@@ -8,7 +8,7 @@ use landbridge_kvstore_schema::{
     ClusterId, ClusterName, KeyError, NamespacedName, NodePortRange, NumericIdentity, RecordError,
 };
 
-use crate::{AddressOwner, FullMap, NodeRef};
+use crate::{AddressOwner, FullMap, NodeRef, PolicyName};
 
 /// The reason why [`Mesh::apply`](crate::Mesh::apply) has rejected a record from the store.
 ///
@@ -291,6 +291,19 @@ pub enum Problem {
         cluster: ClusterName,
         limit: usize,
     },
+    #[error(
+        "{policy} has a rule that selects too many identities of cluster {cluster}, and therefore denies all pods of that \
+         cluster; select fewer pods or ports, or raise --map-size policy=… of the agent"
+    )]
+    TooManyDeniedIdentities {
+        policy: PolicyName,
+        cluster: ClusterName,
+    },
+    #[error(
+        "the rules of {policy} and other policies in its tier change their action {limit} times or more for one pod, which \
+         is blocked; put rules with the same action next to each other"
+    )]
+    TooManyRanks { policy: PolicyName, limit: u32 },
     #[error(
         "policy {policy} needs more than {addresses} addresses or {ports} ports of cluster {cluster} for a port name: the rule \
          allows none of them, or denies all their ports; use the number of the port, or select fewer pods"

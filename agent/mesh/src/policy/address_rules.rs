@@ -18,7 +18,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::ops::Range;
 
 use landbridge_bpf_maps::{BlockEntry, PeerKind, PolicyKey, identity};
-use landbridge_kvstore_schema::IpPrefix;
+use landbridge_kvstore_schema::{IpPrefix, TieredRule};
 
 use super::budget::{Budget, entry_cost};
 use super::cidr_identities::all_of_family;
@@ -165,6 +165,21 @@ impl AddressRules {
     pub(super) fn len(&self) -> usize {
         let cidrs = self.0.values().flatten().flat_map(IpBlock::cidrs);
         self.0.keys().map(|ports| ports.keys.len()).sum::<usize>() + cidrs.count()
+    }
+
+    /// Returns the rules of tiers, each with a key that is good only for telling them apart.
+    pub(super) fn tiered_rules(&self) -> impl Iterator<Item = (PolicyKey, TieredRule)> {
+        let numbered = self.0.keys().zip(identity::FIRST_BLOCK..);
+        numbered.filter_map(|(ports, peer)| match ports.verdict {
+            Verdict::Tiered(rule) => Some((
+                PolicyKey {
+                    peer,
+                    ..PolicyKey::default()
+                },
+                rule,
+            )),
+            Verdict::Unordered(_) => None,
+        })
     }
 
     /// Returns the rules that apply to an IP address. Their keys use [`identity::FIRST_BLOCK`] as a

@@ -21,9 +21,10 @@ use super::resolution::RuleKeys;
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
 use super::{
-    Policies, PolicyContext, ResolvedPolicy, SelectedPolicies, Subject, blocked_by,
+    Policies, PolicyContext, PolicyName, ResolvedPolicy, SelectedPolicies, Subject, blocked_by,
     full_policy_map, namespaces_of,
 };
+use crate::Problem;
 
 /// The cached results for each policy, by direction and by the pod ports that the rules name.
 pub(super) type SectionCache =
@@ -183,6 +184,8 @@ impl Policies {
                     context.receiver_problems(&section.users, section.key.rules, &self.receivers);
                 self.peer_problems.extend(problems);
             }
+            self.peer_problems
+                .extend(section.crowding_problems(&mut self.selectors, context));
         }
 
         self.resolved = sections.into_cache();
@@ -411,13 +414,21 @@ impl<'a> Sections<'a> {
         Some(total)
     }
 
-    /// Returns the policy to report for pods that exceed the budget.
+    /// Returns the policy to report for pods that exceed the budget. That is one of their namespace
+    /// if possible, because the budget is large enough for the cluster-wide policies alone.
     fn most_expensive(&self, instances: &[Instance<'a>]) -> &'a NamespacedName {
         let instance = instances.iter().max_by_key(|instance| {
             let indexes = instance.ingress.into_iter().chain(instance.egress);
             indexes
                 .map(|index| &self.list[index])
-                .map(|section| (section.cost.unwrap_or(usize::MAX), section.length))
+                .map(|section| {
+                    let is_namespaced = section.key.namespace.is_some();
+                    (
+                        is_namespaced,
+                        section.cost.unwrap_or(usize::MAX),
+                        section.length,
+                    )
+                })
                 .max()
         });
         instance.expect("pods without policies cost nothing").name
@@ -485,6 +496,38 @@ impl<'a> Sections<'a> {
 }
 
 impl Section<'_> {
+    /// Reports the clusters that a rule denies as a whole, because it selects too many of their pods.
+    fn crowding_problems(
+        &self,
+        selectors: &mut SelectorCache,
+        context: &PolicyContext<'_>,
+    ) -> Vec<Problem> {
+        let mut clusters = BTreeSet::new();
+        for (index, rule) in self.key.rules.iter().enumerate() {
+            if rule.deny
+                && rule.tiered.is_some()
+                && !self.users.is_empty()
+                && let Some(cost) = self.cached.port_costs.get(&index)
+            {
+                let bounded = context.bounded_peers(rule, cost.per_peer, selectors);
+                clusters.extend(bounded.crowded_clusters.into_keys());
+            }
+        }
+
+        let mut problems = Vec::new();
+        for &policy in &self.users {
+            problems.extend(
+                clusters
+                    .iter()
+                    .map(|&cluster| Problem::TooManyDeniedIdentities {
+                        policy: PolicyName::of_record(policy),
+                        cluster: cluster.clone(),
+                    }),
+            );
+        }
+        problems
+    }
+
     fn build(
         &mut self,
         receivers: Option<&Receivers>,
@@ -569,6 +612,12 @@ impl<'a> Counter<'a> {
         // The wildcard counts as one peer. So do all CIDRs together, because they share entries.
         if rule.own_peers().is_none() || cidrs > 0 {
             peers += 1;
+        }
+
+        let entries = peers.saturating_mul(port_cost.per_peer);
+        if rule.deny && rule.tiered.is_some() && entries > context.max_entries_per_cluster() {
+            let bounded = context.bounded_peers(rule, port_cost.per_peer, selectors);
+            peers = peers.min(bounded.peers.len() + 2 * context.all_records().count());
         }
 
         let fixed_cost = cidrs + rule.names.len() + port_cost.l7_rules;

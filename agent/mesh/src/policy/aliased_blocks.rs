@@ -10,7 +10,7 @@
 //! | is wider than the real CIDR | Only in a deny rule. |
 //! | is the real CIDR, or inside it | No: in this cluster, these addresses are not the peer's. |
 
-use landbridge_kvstore_schema::{Alias, IpPrefix, Policy, PolicyPeer};
+use landbridge_kvstore_schema::{Alias, IpPrefix, Policy, PolicyPeer, TierAction};
 
 /// Returns `policy` with CIDRs that follow the table above, or `None` if it needs no change.
 pub(super) fn with_aliases(policy: &Policy, aliases: &[Alias]) -> Option<Policy> {
@@ -25,6 +25,11 @@ pub(super) fn with_aliases(policy: &Policy, aliases: &[Alias]) -> Option<Policy>
         .chain(&mut adapted.egress)
         .flatten()
     {
+        // A `Pass` rule lets traffic skip later deny rules, so it must not be widened.
+        let denies = rule.deny
+            && rule
+                .tiered
+                .is_none_or(|tiered| tiered.action == TierAction::Deny);
         let Some(peers) = &mut rule.peers else {
             continue;
         };
@@ -45,11 +50,11 @@ pub(super) fn with_aliases(policy: &Policy, aliases: &[Alias]) -> Option<Policy>
             for alias in aliases {
                 if is_wider(*range, alias.local()) {
                     // A deny rule for the pool of aliases means the aliases.
-                    if rule.deny && !range.covers(&alias.real()) {
+                    if denies && !range.covers(&alias.real()) {
                         continue;
                     }
                     new_exceptions.extend(unselected_parts(*range, except, alias));
-                } else if rule.deny && is_wider(*range, alias.real()) {
+                } else if denies && is_wider(*range, alias.real()) {
                     denied_aliases.push(PolicyPeer::Addresses {
                         range: alias.local(),
                         except: unselected_parts(*range, except, alias),
@@ -86,7 +91,7 @@ fn is_wider(outer: IpPrefix, inner: IpPrefix) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use landbridge_kvstore_schema::PolicyRule;
+    use landbridge_kvstore_schema::{PolicyRule, Tier, TieredRule};
 
     use super::*;
 
@@ -123,6 +128,39 @@ mod tests {
                 contains(range) && !except.iter().any(contains)
             })
         })
+    }
+
+    #[test]
+    fn a_pass_rule_is_not_widened_to_aliases() {
+        let cidr = |text: &str| text.parse::<IpPrefix>().unwrap();
+        let alias = Alias::new(cidr("10.244.0.0/16"), cidr("244.7.0.0/16")).unwrap();
+
+        for (action, is_widened) in [(TierAction::Deny, true), (TierAction::Pass, false)] {
+            let rule = PolicyRule {
+                deny: true,
+                tiered: Some(TieredRule {
+                    tier: Tier::Admin,
+                    priority: 1,
+                    number: 1,
+                    action,
+                }),
+                peers: Some(vec![PolicyPeer::Addresses {
+                    range: cidr("10.0.0.0/8"),
+                    except: Vec::new(),
+                    mesh: true,
+                }]),
+                ..PolicyRule::default()
+            };
+            let policy = Policy {
+                egress: Some(vec![rule]),
+                ..Policy::default()
+            };
+            assert_eq!(
+                with_aliases(&policy, &[alias]).is_some(),
+                is_widened,
+                "{action:?}"
+            );
+        }
     }
 
     #[test]

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use landbridge_bpf_maps::Direction;
-use landbridge_kvstore_schema::Tier;
+use landbridge_bpf_maps::{Direction, PolicyKey};
+use landbridge_kvstore_schema::{NamespacedName, Tier};
 
 use super::ResolvedPolicy;
 use super::budget::Budget;
 use super::explanation::ActivePolicies;
 use super::rule_sets::RuleSet;
+use super::tiers::{DEFAULT_RULE, TieredRules};
 use crate::MapLimits;
 
 /// Merges the policies of one namespace's pods. Pods with the same rules in a direction share
@@ -150,6 +151,27 @@ pub(super) fn isolates(policies: &ActivePolicies, direction: Direction) -> bool 
         Direction::Ingress => policy.ingress.is_some() && !policy.ingress_default_allow,
         Direction::Egress => policy.egress.is_some() && !policy.egress_default_allow,
     })
+}
+
+/// Returns the largest policy of a tier in which a pod's rules need too many ranks, if there is one.
+pub(super) fn policy_without_rank(policies: &ActivePolicies) -> Option<&NamespacedName> {
+    let exceeds_ranks = |direction| {
+        let mut tiered = TieredRules::default();
+        for rules in rules_in_force(policies, direction) {
+            for (key, rule) in rules.tiered_rules() {
+                tiered.add(key, rule);
+            }
+        }
+        tiered.add(PolicyKey::default(), DEFAULT_RULE);
+        tiered.ranked().is_none()
+    };
+    if !exceeds_ranks(Direction::Ingress) && !exceeds_ranks(Direction::Egress) {
+        return None;
+    }
+
+    let tiered_policies = policies.iter().filter(|(_, policy)| policy.tier.is_some());
+    let (name, _) = tiered_policies.max_by_key(|(_, policy)| policy.len())?;
+    Some(name)
 }
 
 /// Returns the rules of a pod's policies, without the Baseline tier if the pod is isolated.

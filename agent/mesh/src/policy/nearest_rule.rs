@@ -141,11 +141,14 @@ impl Policies {
 
     /// Returns the policies that block a pod because they cannot be evaluated.
     pub(crate) fn unusable(&self, pod: &NamespacedName) -> Vec<PolicyName> {
-        self.record_names_of(pod)
-            .filter(|name| {
-                self.unreadable.contains_key(name) || self.without_room.contains_key(name)
-            })
-            .map(PolicyName::of_record)
+        let policies = self
+            .subject(pod)
+            .and_then(|subject| self.active.get(subject));
+        policies
+            .into_iter()
+            .flatten()
+            .filter(|(_, policy)| policy.is_blocking)
+            .map(|(name, _)| PolicyName::of_record(name))
             .collect()
     }
 

@@ -190,14 +190,12 @@ impl Policies {
     /// Returns the policies whose rules are in the maps, with their original selectors.
     fn enforced(&self) -> impl Iterator<Item = (&NamespacedName, &Policy)> {
         let active = self.active.values().flatten();
-        let names: BTreeSet<&NamespacedName> = active.map(|(name, _)| name).collect();
+        let in_maps = active.filter(|(_, policy)| !policy.is_blocking);
+        let names: BTreeSet<&NamespacedName> = in_maps.map(|(name, _)| name).collect();
 
-        names
-            .into_iter()
-            .filter(|name| !self.without_room.contains_key(*name))
-            .filter_map(|name| {
-                let original = self.by_address.get_key_value(name);
-                original.or_else(|| self.records.get_key_value(name))
-            })
+        names.into_iter().filter_map(|name| {
+            let original = self.by_address.get_key_value(name);
+            original.or_else(|| self.records.get_key_value(name))
+        })
     }
 }

@@ -1,13 +1,14 @@
 //! Resolves the rules of a policy: peers to identities, and ports to prefixes.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use landbridge_bpf_maps::{PeerKind, PolicyKey, identity};
 use landbridge_bpf_verdict::packet::protocol::{TCP, UDP};
 use landbridge_kvstore_schema::{
-    ClusterId, DnsRule, Entity, IcmpType, IpPrefix, Layer7Rules, NamedPort, NamespacedName,
-    PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector, WholeClusters,
+    ClusterId, ClusterName, DnsRule, Entity, IcmpType, IpPrefix, Layer7Rules, NamedPort,
+    NamespacedName, NumericIdentity, PolicyPeer, PolicyPort, PolicyRule, Protocol, Selector,
+    WholeClusters,
 };
 
 use super::address_rules::IpBlock;
@@ -20,7 +21,14 @@ use super::tiers::Verdict;
 use super::{IpFamilies, PolicyContext, port_range, unknown_pods_of};
 use crate::maps::protocol_numbers;
 
-impl PolicyContext<'_> {
+/// The result of [`PolicyContext::bounded_peers`].
+pub(super) struct BoundedPeers<'a> {
+    pub(super) peers: Vec<(PeerKind, u32)>,
+    /// The clusters whose identities are left out.
+    pub(super) crowded_clusters: BTreeMap<&'a ClusterName, ClusterId>,
+}
+
+impl<'a> PolicyContext<'a> {
     /// Resolves the rules of one direction. Returns `None` if they do not fit into the policy map.
     ///
     /// Port names refer to the pod's `own_ports` for ingress, and to `receivers` for egress.
@@ -43,9 +51,14 @@ impl PolicyContext<'_> {
                     .names
                     .iter()
                     .map(|name| (PeerKind::Identity, number_of(name)));
-                let peers = self.peers(rule, selectors).into_iter().chain(fqdn_peers);
+                let bounded = self.bounded_peers(rule, keys.cost_per_peer(), selectors);
+                let peers = bounded.peers.into_iter().chain(fqdn_peers);
                 let peers = peers.map(|peer| (peer, keys.verdict));
-                let possible_peers = self.possible_peers(rule).into_iter();
+
+                let crowded_clusters = bounded.crowded_clusters.into_values();
+                let possible_peers = crowded_clusters
+                    .map(|id| (PeerKind::Cluster, u32::from(id.get())))
+                    .chain(self.possible_peers(rule));
                 let possible_peers =
                     possible_peers.map(|peer| (peer, keys.verdict.failing_closed()));
 
@@ -67,6 +80,47 @@ impl PolicyContext<'_> {
             }
         }
         Some(Arc::new(rule_set))
+    }
+
+    /// Returns the [peers](Self::peers) of a rule that needs `keys_per_peer` entries for each.
+    ///
+    /// The deny rules of tiers select pods of other clusters without their author asking for it. A
+    /// peer with very many matching identities could make them overflow the policy map, which would
+    /// block the local pods. So such a cluster is left out, and has to be denied as a whole.
+    pub(super) fn bounded_peers(
+        &self,
+        rule: &PolicyRule,
+        keys_per_peer: usize,
+        selectors: &mut SelectorCache,
+    ) -> BoundedPeers<'a> {
+        let mut peers = self.peers(rule, selectors);
+        let mut crowded_clusters = BTreeMap::new();
+
+        let max_identities = self.max_entries_per_cluster() / keys_per_peer.max(1);
+        if rule.deny && rule.tiered.is_some() && peers.len() > max_identities {
+            for (cluster, records) in &self.peers {
+                let Some(id) = records.id() else {
+                    continue;
+                };
+                let is_of_cluster = |(kind, peer): &(PeerKind, u32)| {
+                    *kind == PeerKind::Identity && id.owns(NumericIdentity(*peer))
+                };
+
+                if peers.iter().filter(|peer| is_of_cluster(peer)).count() > max_identities {
+                    peers.retain(|peer| !is_of_cluster(peer));
+                    crowded_clusters.insert(*cluster, id);
+                }
+            }
+        }
+        BoundedPeers {
+            peers,
+            crowded_clusters,
+        }
+    }
+
+    /// Returns how many policy map entries one deny rule of a tier may need for another cluster.
+    pub(super) const fn max_entries_per_cluster(&self) -> usize {
+        self.limits.policy / 16
     }
 
     /// Returns the peers that a rule certainly matches, apart from CIDRs.

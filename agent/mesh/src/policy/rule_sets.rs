@@ -16,6 +16,7 @@ use landbridge_bpf_maps::{
     BlockEntry, BlockKey, CidrKey, KeyForms, PeerKind, PolicyEntry, PolicyKey, PolicySet,
     PolicyVerdict, RankedAction, RankedRule, RuleMatches,
 };
+use landbridge_bpf_verdict::identity::is_allocated;
 use landbridge_kvstore_schema::{DnsPattern, IpPrefix, Layer7Rules, Tier, TieredRule};
 
 use super::address_rules::{AddressRules, NumberedRules};
@@ -129,6 +130,11 @@ impl RuleSet {
     pub(super) fn rank_tiers(&mut self) -> Option<()> {
         self.ranked = std::mem::take(&mut self.tiered).ranked()?;
         Some(())
+    }
+
+    /// Returns the rules of tiers in a set that is not yet ranked, including those for CIDRs.
+    pub(super) fn tiered_rules(&self) -> impl Iterator<Item = (PolicyKey, TieredRule)> {
+        self.tiered.iter().chain(self.by_address.tiered_rules())
     }
 
     /// Returns the first rule of a tier with exactly this key, in a set that is not yet ranked.
@@ -255,7 +261,7 @@ impl RuleSet {
     fn tiers_lift_l7_rules(&self, proxied: &PolicyKey) -> bool {
         let mut matches = RuleMatches::NONE;
         for (key, entry) in &self.ranked {
-            let has_peer = key.kind != PeerKind::Identity as u8 || key.peer == proxied.peer;
+            let has_peer = may_share_peers(key, proxied);
             let has_port = key.protocol == 0
                 || (key.protocol == proxied.protocol
                     && ports_of(key).contains(ports_of(proxied).start()));
@@ -513,6 +519,19 @@ impl RuleSet {
             bytes.extend(format!("{list:?}").bytes());
         }
         hash(&bytes)
+    }
+}
+
+/// Whether two keys may match the same peer. The identities of a cluster are not known here.
+fn may_share_peers(first: &PolicyKey, second: &PolicyKey) -> bool {
+    let is_for_pods =
+        |key: &PolicyKey| key.kind != PeerKind::Identity as u8 || is_allocated(key.peer);
+
+    if first.kind == second.kind {
+        first.peer == second.peer
+    } else {
+        [first.kind, second.kind].contains(&(PeerKind::Any as u8))
+            || (is_for_pods(first) && is_for_pods(second))
     }
 }
 

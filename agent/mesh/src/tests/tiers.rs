@@ -341,5 +341,31 @@ fn a_pod_is_blocked_if_the_action_changes_more_often_than_there_are_ranks() {
     let mut mesh = mesh_of_carts(&too_many);
     mesh.desired();
     let mut problems = mesh.problems().into_iter();
-    assert!(problems.any(|problem| matches!(problem, Problem::PolicyWithoutRoom { .. })));
+    assert!(problems.any(|problem| matches!(problem, Problem::TooManyRanks { .. })));
+}
+
+#[test]
+fn a_peer_with_too_many_denied_identities_is_denied_instead_of_blocking_the_pod() {
+    let webs = PolicyRule {
+        peers: Some(vec![PolicyPeer::Pods(selector(&[("app", "web")]))]),
+        ..at_port(80)
+    };
+    let mut mesh = mesh_of_carts(&[tiered(Tier::Admin, 1, vec![(TierAction::Deny, webs)])]);
+    mesh.settings_mut().limits.policy = 1024;
+    for index in 10..2000 {
+        put(&mut mesh, &identity_record("b", index, &[("app", "web")])).unwrap();
+    }
+    let desired = mesh.desired();
+
+    let is_allowed = |peer, port| {
+        follow(&mesh, &desired, peer, TCP, port)[1]
+            .obstacle
+            .is_none()
+    };
+    assert!(is_allowed(Peer::Pod("a", 1, CART), 80));
+    assert!(is_allowed(CLIENT, 443));
+    assert!(!is_allowed(CLIENT, 80));
+
+    let mut problems = mesh.problems().into_iter();
+    assert!(problems.any(|problem| matches!(problem, Problem::TooManyDeniedIdentities { .. })));
 }
