@@ -468,9 +468,16 @@ impl Publication {
                 .addresses
                 .get(address)
                 .filter(|other| other.name != *name);
-            self.pending
-                .affected
-                .extend(others.map(|other| Subject::Pod(other.name.clone())));
+            for other in others {
+                // The next owner does not overwrite this key if only one of the two namespaces is
+                // global.
+                let keyspace = self.origin(&self.objects, &other.name.namespace).keyspace;
+                let key = keyspace.key(&RecordName::Ip(IpOrPrefix::address(*address)));
+                self.pending.earlier_keys.insert(key);
+                self.pending
+                    .affected
+                    .insert(Subject::Pod(other.name.clone()));
+            }
         }
     }
 

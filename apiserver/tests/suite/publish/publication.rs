@@ -9,7 +9,7 @@ use landbridge_apiserver::publish::{Publication, publisher_keys};
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
     ClusterName, Identity, Keyspace, LocalService, NamespacedName, NumericIdentity, ObjectName,
-    Policy, RecordName,
+    Policy, RecordName, Tier,
 };
 use landbridge_objects::control_plane::Allocations;
 use landbridge_objects::{
@@ -601,6 +601,33 @@ fn an_unreadable_policy_isolates_pods_until_it_is_readable() {
 }
 
 #[test]
+fn no_tenant_can_override_an_unreadable_cluster_network_policy() {
+    let name = PolicyName {
+        kind: PolicyKind::Tiered,
+        namespace: None,
+        name: ObjectName::new("p").unwrap(),
+    };
+    let objects = Objects {
+        unreadable_policies: [name].into(),
+        ..Objects::default()
+    };
+    let mut content = Content::new();
+    let mut publication = restarted(&content);
+    publication.set_objects(objects, Allocations::default());
+    apply(&mut content, all_writes(&mut publication));
+
+    let key = format!("{}clusterwide.tiered/p", Policy::prefix());
+    let policy: Policy = serde_json::from_slice(&content[&key]).unwrap();
+    assert_eq!(policy.tier(), Some(Tier::Admin));
+    for rules in [policy.ingress.unwrap(), policy.egress.unwrap()] {
+        assert!(
+            matches!(&rules[..], [rule] if rule.deny && rule.peers.is_none()),
+            "{rules:?}"
+        );
+    }
+}
+
+#[test]
 fn pods_get_an_identity_when_one_is_free_again() {
     let text = "apiVersion: v1\nkind: Pod\nmetadata: {name: p, namespace: shop}\nspec: {nodeName: n, containers: []}\n";
     let mut publication = restarted(&Content::new());
@@ -728,4 +755,51 @@ fn policies_follow_the_groups_services_and_nodes_that_they_select() {
         rules[3]["peers"][0]["addresses"]["range"],
         "198.51.100.0/24"
     );
+}
+
+#[test]
+fn a_pod_loses_its_record_to_a_pod_of_a_namespace_with_another_scope() {
+    let namespace = |name: &str, is_global: bool| {
+        let annotations = json!({"clustermesh.cilium.io/global": is_global.to_string()});
+        let object = json!({"metadata": {"name": name, "annotations": annotations}});
+        Object::Namespace(parse(object, Namespace::from_kubernetes))
+    };
+    let pod = |namespace: &str| {
+        let object = json!({
+            "metadata": {"name": "p", "namespace": namespace},
+            "spec": {"nodeName": "n1", "containers": []},
+            "status": {"podIPs": [{"ip": "10.1.1.3"}]},
+        });
+        Object::Pod(parse(object, Pod::from_kubernetes))
+    };
+    let node = json!({
+        "metadata": {"name": "n1"},
+        "status": {"addresses": [{"type": "InternalIP", "address": "172.30.1.1"}]},
+    });
+
+    for is_loser_global in [true, false] {
+        let mut objects = Objects {
+            has_control_plane: true,
+            ..Objects::default()
+        };
+        objects.insert(Object::Node(parse(node.clone(), Node::from_kubernetes)));
+        objects.insert(namespace("shop", is_loser_global));
+        objects.insert(namespace("bank", !is_loser_global));
+        let mut content = Content::new();
+        let mut publication = restarted(&content);
+
+        // Of two pods with one address, the first by name owns it.
+        for name in ["shop", "bank"] {
+            objects.insert(pod(name));
+            publication.set_objects(objects.clone(), Allocations::default());
+            allocate(&mut publication);
+            apply(&mut content, all_writes(&mut publication));
+        }
+
+        let keys: Vec<_> = content
+            .keys()
+            .filter(|key| key.ends_with("/10.1.1.3"))
+            .collect();
+        assert_eq!(keys.len(), 1, "{keys:?}");
+    }
 }
