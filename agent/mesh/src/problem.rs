@@ -226,12 +226,13 @@ pub enum Problem {
         map: FullMap,
     },
     #[error(
-        "policy {policy} cannot be read: all connections of the pods that it may select are blocked"
+        "{} cannot be read: all connections of the pods that it may select are blocked",
+        PolicyName::of_record(policy)
     )]
     UnreadablePolicy { policy: NamespacedName },
     #[error(
-        "policy {policy} does not fit into BPF map {} with {} entries: pods that it selects are blocked; simplify it, or \
-         raise --map-size {}=… of the agent", map.name, map.size, map.name
+        "{} does not fit into BPF map {} with {} entries: pods that it selects are blocked; simplify it, or \
+         raise --map-size {}=… of the agent", PolicyName::of_record(policy), map.name, map.size, map.name
     )]
     PolicyWithoutRoom {
         policy: NamespacedName,
@@ -275,16 +276,18 @@ pub enum Problem {
         map: FullMap,
     },
     #[error(
-        "policy {policy} selects pods of cluster {cluster} by a label that {cluster} does not publish: the rule allows none of \
-         them, or denies all; if this lasts for minutes, use a label that is part of identities"
+        "{} selects pods of cluster {cluster} by a label that {cluster} does not publish: the rule allows none of \
+         them, or denies all; if this lasts for minutes, use a label that is part of identities",
+        PolicyName::of_record(policy)
     )]
     UnpublishedLabels {
         policy: NamespacedName,
         cluster: ClusterName,
     },
     #[error(
-        "policy {policy} selects more than {limit} addresses of cluster {cluster} by a label that is excluded from identities: the rule \
-         allows none of them, or denies all; use a label that is part of identities"
+        "{} selects more than {limit} addresses of cluster {cluster} by a label that is excluded from identities: the rule \
+         allows none of them, or denies all; use a label that is part of identities",
+        PolicyName::of_record(policy)
     )]
     TooManyPeers {
         policy: NamespacedName,
@@ -305,8 +308,9 @@ pub enum Problem {
     )]
     TooManyRanks { policy: PolicyName, limit: u32 },
     #[error(
-        "policy {policy} needs more than {addresses} addresses or {ports} ports of cluster {cluster} for a port name: the rule \
-         allows none of them, or denies all their ports; use the number of the port, or select fewer pods"
+        "{} needs more than {addresses} addresses or {ports} ports of cluster {cluster} for a port name: the rule \
+         allows none of them, or denies all their ports; use the number of the port, or select fewer pods",
+        PolicyName::of_record(policy)
     )]
     TooManyReceivers {
         policy: NamespacedName,

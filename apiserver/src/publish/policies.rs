@@ -1,7 +1,8 @@
 //! Converts policies to the records that agents evaluate.
 
 use landbridge_kvstore_schema::{
-    ClusterName, LandbridgeRecord as _, NamespacedName, ObjectName, Policy, PolicyRule, TieredRule,
+    ClusterName, LandbridgeRecord as _, NamespacedName, ObjectName, Policy, PolicyRule, Tier,
+    TierAction, TieredRule,
 };
 use landbridge_objects::selectors::{labels_besides_identities, normalise, remove_unauthenticable};
 use landbridge_objects::{NamedPolicy, Objects, PolicyKind, PolicyName};
@@ -110,13 +111,28 @@ pub(super) fn closed_policy(policy: &Policy) -> Policy {
 }
 
 /// Returns the record for a policy that cannot be read: it isolates all pods that the policy may select.
+///
+/// A tenant lifts such isolation with any allow rule. A `ClusterNetworkPolicy` may have rules that
+/// tenants must not override, so its record denies everything as the first rule of the Admin tier.
 pub(super) fn isolating_record(
     name: &PolicyName,
     cluster: &ClusterName,
 ) -> (NamespacedName, Policy) {
+    let admin_rule = (name.kind == PolicyKind::Tiered).then(|| PolicyRule {
+        deny: true,
+        tiered: Some(TieredRule {
+            tier: Tier::Admin,
+            priority: 0,
+            number: 1,
+            action: TierAction::Deny,
+        }),
+        ..PolicyRule::default()
+    });
+    let rules = Vec::from_iter(admin_rule);
+
     let deny_all = Policy {
-        ingress: Some(Vec::new()),
-        egress: Some(Vec::new()),
+        ingress: Some(rules.clone()),
+        egress: Some(rules),
         ..Policy::default()
     };
     (

@@ -243,8 +243,13 @@ fn read_object(object: &DeclaredObject<'_>) -> Manifest {
         Ok(Some(kind)) => kind,
         // Warn about an unsupported kind of policy, because its author expects it to protect pods.
         Ok(None) if kind.ends_with("NetworkPolicy") => {
+            let replacement = if kind.ends_with("AdminNetworkPolicy") {
+                "ClusterNetworkPolicy of policy.networking.k8s.io/v1beta1"
+            } else {
+                "NetworkPolicy of networking.k8s.io/v1"
+            };
             let message = format!(
-                "{kind} of {api_version} is not supported and has no effect, use NetworkPolicy of networking.k8s.io/v1"
+                "{kind} of {api_version} is not supported and has no effect, use {replacement}"
             );
             let warning = located_error(document, &FieldPath::of(&["apiVersion"]).error(message));
             return Manifest::Valid(id, None, vec![warning]);

@@ -84,7 +84,7 @@ pub(super) fn policy(answer: &Answer) -> anyhow::Result<()> {
         match answer.obstacles().next() {
             Some((NodeStep { step, .. }, Obstacle { advice, .. })) => {
                 bail!(
-                    "no policy alone allows the connection: {}; {}",
+                    "no policy can be suggested for the connection: {}; {}",
                     escaped(&step.text),
                     escaped(advice)
                 )
