@@ -556,6 +556,7 @@ impl CiliumCluster {
         let mut findings = self.setting_findings();
         findings.extend(self.chaining_findings());
         findings.extend(self.policy_findings());
+        findings.extend(self.dormant_host_policies_finding());
         findings.extend(self.address_objects.iter().flat_map(bgp_gaps));
         findings.extend(self.pool_findings());
         findings.extend(self.outdated_objects_finding());
@@ -701,6 +702,28 @@ impl CiliumCluster {
         }
         findings.extend(gaps_by_policy.into_iter().flatten());
         findings
+    }
+
+    /// Reports the host policies that Cilium ignores because its host firewall is off. Landbridge has
+    /// no such switch, and rules that were never in force can lock administrators out of the nodes.
+    fn dormant_host_policies_finding(&self) -> Option<Finding> {
+        if self.setting("enable-host-firewall") == Some("true") {
+            return None;
+        }
+
+        let selects_nodes = |policy: &&DynamicObject| {
+            let more_specs = policy.data["specs"].as_array().into_iter().flatten();
+            let mut specs = more_specs.chain([&policy.data["spec"]]);
+            specs.any(|spec| !spec["nodeSelector"].is_null())
+        };
+        let names = list_names(self.policies.iter().filter(selects_nodes))?;
+        Some(Finding {
+            outcome: Missing,
+            text: format!(
+                "{names}: Cilium's host firewall is off, but Landbridge would enforce these policies on the nodes; \
+                 delete them, or try them with Cilium's host firewall first"
+            ),
+        })
     }
 
     fn unread_kind_findings(&self) -> Vec<Finding> {
@@ -963,6 +986,28 @@ mod tests {
             json!({"algorithm": "maglev", "isDefault": false})
         );
         Values::new(&[values]).unwrap();
+    }
+
+    #[test]
+    fn host_policies_that_cilium_does_not_enforce_get_no_values() {
+        let rule = json!({"nodeSelector": {}, "ingress": [{"fromEntities": ["cluster"]}]});
+        for (field, rules) in [("spec", rule.clone()), ("specs", json!([rule]))] {
+            for is_firewall_on in [true, false] {
+                let policy = json!({
+                    "apiVersion": "cilium.io/v2",
+                    "kind": "CiliumClusterwideNetworkPolicy",
+                    "metadata": {"name": "nodes"},
+                    field: rules,
+                });
+                let cluster = CiliumCluster {
+                    policies: vec![serde_json::from_value(policy).unwrap()],
+                    ..with_settings(json!({"enable-host-firewall": is_firewall_on.to_string()}))
+                };
+
+                let Assessment { findings, values } = cluster.assess();
+                assert_eq!(values.is_some(), is_firewall_on, "{findings:?}");
+            }
+        }
     }
 
     #[test]
