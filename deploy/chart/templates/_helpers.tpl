@@ -67,3 +67,8 @@
 {{- define "landbridge.isChained" -}}
 {{ has .Values.cni.chainingMode (list "generic-veth" "aws-cni") }}
 {{- end -}}
+
+{{- /* The devices, separated by commas. Cilium also accepts a list, or spaces between them. */ -}}
+{{- define "landbridge.devices" -}}
+{{ join "," .Values.devices | replace ", " "," | replace " " "," }}
+{{- end -}}

@@ -22,6 +22,12 @@
 {{- if and .Values.etcd.endpoints (not .Values.etcd.enabled) (not (has "https://CHANGE-ME:2379" .Values.etcd.endpoints)) }}
 {{- fail "etcd.endpoints: also set etcd.enabled=true, or remove them" }}
 {{- end }}
+{{- if not (or .Values.cleanup .Values.ipam.operator.clusterPoolIPv4PodCIDRList .Values.ipam.operator.clusterPoolIPv6PodCIDRList) }}
+{{- fail "ipam.operator.clusterPoolIPv4PodCIDRList: set it to the range of your cluster's pod addresses, such as {10.1.0.0/16}" }}
+{{- end }}
+{{- if hasSuffix "/cilium" .Values.image.repository }}
+{{- fail "image.repository: this is Cilium's image; remove the values under image, or name the image of Landbridge" }}
+{{- end }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -124,12 +130,12 @@ spec:
             - {name: LANDBRIDGE_AGENT_APISERVERS_FILE, value: /etc/landbridge/urls}
             - {name: LANDBRIDGE_AGENT_TLS_CA, value: /etc/landbridge/ca.crt}
             - {name: LANDBRIDGE_AGENT_TOKEN, value: /run/secrets/landbridge.io/token}
-            {{- if contains "!" (join "," .Values.devices) }}
+            {{- if contains "!" (include "landbridge.devices" .) }}
             # Exclusions alone do not say which interface leads to the other nodes.
             - {name: NODE_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
-            - {name: LANDBRIDGE_AGENT_UPLINK, value: "{{ join "," .Values.devices }},$(NODE_IP)"}
+            - {name: LANDBRIDGE_AGENT_UPLINK, value: "{{ include "landbridge.devices" . }},$(NODE_IP)"}
             {{- else if .Values.devices }}
-            - {name: LANDBRIDGE_AGENT_UPLINK, value: {{ join "," .Values.devices | toJson }}}
+            - {name: LANDBRIDGE_AGENT_UPLINK, value: {{ include "landbridge.devices" . | toJson }}}
             {{- else }}
             - {name: LANDBRIDGE_AGENT_UPLINK, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
             {{- end }}

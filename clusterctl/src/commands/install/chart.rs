@@ -163,6 +163,33 @@ mod tests {
     }
 
     #[test]
+    fn spaces_separate_devices_as_they_do_for_cilium() {
+        let objects = json!(rendered("devices=eth+ enp+")).to_string();
+        assert!(objects.contains(r#""eth+,enp+""#));
+    }
+
+    #[test]
+    fn the_chart_refuses_values_under_which_no_pod_would_start() {
+        let pod_cidr = "ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
+        let cilium_image = format!("{pod_cidr},image.repository=example.org/cilium/cilium");
+        for (assignments, expected) in [
+            ("cluster.name=a", "clusterPoolIPv4PodCIDRList"),
+            (&cilium_image, "Cilium's image"),
+        ] {
+            let assignments = [format!("k8sServiceHost=api,{assignments}")];
+            let given = values::read(&[], &assignments).unwrap();
+            let error = objects(&Values::new(&[given]).unwrap(), "landbridge-system").unwrap_err();
+            assert!(format!("{error:#}").contains(expected), "{error:#}");
+        }
+    }
+
+    #[test]
+    fn the_cleanup_after_an_interrupted_installation_needs_no_pod_cidr() {
+        let given = json!({"cleanup": true, "k8sServiceHost": "none"});
+        objects(&Values::new(&[given]).unwrap(), "landbridge-system").unwrap();
+    }
+
+    #[test]
     fn the_chart_has_the_same_objects_for_cleanup() {
         let (normal, cleanup) = (rendered("devices=eth0"), rendered("cleanup=true"));
         let names = |objects: &[DynamicObject]| {

@@ -381,7 +381,11 @@ mod tests {
     fn the_checks_need_nothing_that_the_apiserver_creates() {
         use crate::commands::install::{chart, values::Values};
 
-        let values = Values::new(&[json!({"k8sServiceHost": "api"})]).unwrap();
+        let given = json!({
+            "k8sServiceHost": "api",
+            "ipam": {"operator": {"clusterPoolIPv4PodCIDRList": ["10.1.0.0/16"]}},
+        });
+        let values = Values::new(&[given]).unwrap();
         let objects = chart::objects(&values, "landbridge-system").unwrap();
         let spec = serde_json::to_string(&pod_spec(&objects).unwrap()).unwrap();
         assert!(!spec.contains("configMap"), "{spec}");

@@ -11,10 +11,30 @@ use serde_json::{Value, json};
 
 /// The template function that stands in for Helm's `.Files.Get`, as `gotmpl` has no method calls.
 const GET_FILE: &str = "getFile";
-const FUNCTIONS: [&str; 21] = [
-    "add", "add1", "concat", "contains", "default", "dict", "fail", "has", "hasKey", "list",
-    "lookup", "include", "int", "join", "merge", "nindent", "prepend", "quote", "required",
-    "toJson", GET_FILE,
+const FUNCTIONS: [&str; 23] = [
+    "add",
+    "add1",
+    "concat",
+    "contains",
+    "default",
+    "dict",
+    "fail",
+    "has",
+    "hasKey",
+    "hasSuffix",
+    "list",
+    "lookup",
+    "include",
+    "int",
+    "join",
+    "merge",
+    "nindent",
+    "prepend",
+    "quote",
+    "replace",
+    "required",
+    "toJson",
+    GET_FILE,
 ];
 
 /// The named templates of a chart, and its other files by path.
@@ -95,6 +115,7 @@ fn call(
         ("fail", [Text(message)]) => bail!("{message}"),
         ("has", [value, Array(values)]) => values.contains(value).into(),
         ("hasKey", [Object(fields), Text(name)]) => fields.contains_key(name).into(),
+        ("hasSuffix", [Text(suffix), Text(whole)]) => whole.ends_with(suffix).into(),
         ("list", values) => values.into(),
         // Helm's `lookup` always returns an empty list here, as with `helm template`. Instead,
         // `clusterctl install` sets the chart values that depend on the cluster.
@@ -122,6 +143,7 @@ fn call(
         }
         ("prepend", [Array(values), first]) => [first].into_iter().chain(values).cloned().collect(),
         ("quote", [value]) => Text(text(value)).to_string().into(),
+        ("replace", [Text(old), Text(new), Text(whole)]) => whole.replace(old, new).into(),
         ("required", [Text(message), value]) => {
             ensure!(!value.is_null() && value != "", "{message}");
             value.clone()

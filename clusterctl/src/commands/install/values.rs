@@ -668,15 +668,10 @@ pub(super) fn normalized(mut values: Value) -> Normalized {
     let accepted = FixedValue::all().filter(|fixed| fixed.check(&values).is_ok());
     let fixed_paths: Vec<_> = accepted.map(|fixed| fixed.ignored_path()).collect();
 
-    let mut remove = |path: &str| {
-        let pointer = format!("/{}", path.replace('.', "/"));
-        let (parent, name) = pointer.rsplit_once('/')?;
-        values.pointer_mut(parent)?.as_object_mut()?.remove(name)
-    };
     let without_effect = WITHOUT_EFFECT
         .lines()
         .chain(fixed_paths)
-        .filter(|path| remove(path).is_some())
+        .filter(|path| remove_value(&mut values, path))
         .collect();
 
     if let Some(values) = values.as_object_mut() {
@@ -706,6 +701,26 @@ pub(super) fn normalized(mut values: Value) -> Normalized {
         values,
         without_effect,
     }
+}
+
+/// Removes the value at a path such as `hubble.export.static`, and each parent that held nothing
+/// else, because this chart may not know that parent. Returns whether the value existed.
+fn remove_value(values: &mut Value, path: &str) -> bool {
+    let Some(values) = values.as_object_mut() else {
+        return false;
+    };
+    let Some((name, rest)) = path.split_once('.') else {
+        return values.remove(path).is_some();
+    };
+    let Some(parent) = values.get_mut(name) else {
+        return false;
+    };
+
+    let removed = remove_value(parent, rest);
+    if removed && parent.as_object().is_some_and(Map::is_empty) {
+        values.remove(name);
+    }
+    removed
 }
 
 /// Recursively removes all `null` fields. As in Helm, setting a value to `null` unsets its default.
@@ -876,6 +891,18 @@ mod tests {
         ] {
             let error = Values::new(&[given]).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn each_ignored_value_is_accepted_alone() {
+        let fixed = FixedValue::all().map(|fixed| fixed.ignored_path());
+        for path in WITHOUT_EFFECT.lines().chain(fixed) {
+            let nest = |value, name: &str| json!({name: value});
+            let given = path.rsplit('.').fold(Value::Null, nest);
+
+            let remaining = normalized(given).values;
+            assert_eq!(remaining, json!({}), "{path}");
         }
     }
 
