@@ -1285,6 +1285,23 @@ fn only_records_that_policies_or_services_need_count_as_progress() {
 }
 
 #[test]
+fn a_node_that_reads_all_identities_still_asks_for_the_copy_of_a_namespace() {
+    let mut node = selective_node().with_partial_copies();
+    node.put(policy("shop/any", &egress(rule_for(&[("app", "web")]))));
+    node.settle();
+
+    let in_bank = rule_for(&[("app", "web"), (NAMESPACE_LABEL, "bank")]);
+    let rules = Policy {
+        ingress: Some(vec![in_bank]),
+        ..Policy::default()
+    };
+    node.put(policy("shop/bank", &rules));
+    node.settle();
+
+    assert!(node.copied.has("b", &Topic::Namespace("bank".into())));
+}
+
+#[test]
 fn nothing_waits_for_a_stale_peer_and_its_missing_records_only_deny() {
     let [cart, web, ..] = REMOTE_PODS;
     let allow = egress(rule_for(&[("app", "web"), (CLUSTER_LABEL, "b")]));

@@ -86,11 +86,14 @@ impl Topics {
     }
 
     /// Whether the set has `topic`, or a wider topic that includes all of its records.
+    ///
+    /// [`Topic::AllIdentities`] does not stand for [`Topic::IdentitiesIn`], because only the latter
+    /// makes the store [copy](Topic::to_copy) the namespace from its peers.
     pub fn has(&self, topic: &Topic<'_>) -> bool {
         let is_in_namespace = topic
             .namespace()
             .is_some_and(|name| self.lists(&Topic::Namespace(name.into())));
-        let is_identity = matches!(topic, Topic::IdentitiesIn(_) | Topic::Identity(_));
+        let is_identity = matches!(topic, Topic::Identity(_));
 
         self.lists(&Topic::All)
             || self.lists(topic)
