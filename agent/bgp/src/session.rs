@@ -202,7 +202,16 @@ impl Session {
 
     /// Tells the router that it is no longer configured, so that it removes the routes at once.
     pub fn cease(&mut self) {
-        let reason = CeaseError::PeerDeConfigured { value: [].into() };
+        self.send_cease(CeaseError::PeerDeConfigured { value: [].into() });
+    }
+
+    /// Tells the router that BFD has failed (RFC 9384). If the path still works in this direction,
+    /// the router would otherwise take the end of the connection for a restart, and keep the routes.
+    pub fn cease_for_bfd(&mut self) {
+        self.send_cease(CeaseError::BfdDown { value: [].into() });
+    }
+
+    fn send_cease(&mut self, reason: CeaseError) {
         let message = BgpMessage::Notification(BgpNotificationMessage::CeaseError(reason));
         encode(&message, &mut self.outbox);
     }

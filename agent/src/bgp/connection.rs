@@ -104,7 +104,10 @@ impl<'a> Connection<'a> {
                         return Ok(ConnectionEnd::Reconfigured);
                     }
                 }
-                () = &mut path_failure => bail!("BFD found the path to the router dead"),
+                () = &mut path_failure => {
+                    self.session.cease_for_bfd();
+                    bail!("BFD found the path to the router dead");
+                }
                 ready = self.stream.readable() => ready?,
                 ready = self.stream.writable(), if has_output => ready?,
                 () = sleep_until(self.session.next_deadline().into()) => {}

@@ -782,11 +782,14 @@ impl Reconciler {
     }
 
     fn publish_bgp_plan(&mut self) {
-        let Some(plan) = self.mesh.bgp_plan() else {
+        let Some(mut plan) = self.mesh.bgp_plan() else {
             return;
         };
 
         if !self.datapath.set_bfd_program(plan.has_bfd()) {
+            let problem = "the BPF program for BFD cannot be updated, so a restart of the agent may \
+                           withdraw the node's routes; look at the agent's log";
+            plan.problems.push(problem.to_owned());
             self.is_dirty = true;
             self.mesh.recompute();
         }
