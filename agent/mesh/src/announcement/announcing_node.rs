@@ -91,14 +91,19 @@ impl Services<'_> {
 
         let mut services_by_address: BTreeMap<IpAddr, Vec<_>> = BTreeMap::new();
         for (name, service) in services {
-            for address in &service.external.announced {
-                let sharing_services = services_by_address.entry(*address).or_default();
+            for address in service.external.l2_addresses() {
+                let sharing_services = services_by_address.entry(address).or_default();
                 sharing_services.push((name, service));
             }
         }
 
         let mut announcements = Announcements::default();
         for (address, services) in services_by_address {
+            // An external IP can be that of a node, which answers for it and must get it back after an
+            // outage.
+            if self.reserved.is_node(address) {
+                continue;
+            }
             if services
                 .iter()
                 .any(|(name, service)| gateways.lacks_own_backend(name, service))

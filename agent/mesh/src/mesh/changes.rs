@@ -346,8 +346,8 @@ impl Mesh {
         let announced = |service: Option<&LocalService>| -> BTreeSet<IpAddr> {
             let addresses = service
                 .iter()
-                .flat_map(|service| &service.external.announced);
-            addresses.copied().collect()
+                .flat_map(|service| service.external.l2_addresses());
+            addresses.collect()
         };
         changes
             .announced

@@ -681,6 +681,6 @@ impl Mesh {
 fn depends_on_local_backends(service: &LocalService) -> bool {
     let external = &service.external;
     external.health_check_port.is_some()
-        || !external.announced.is_empty()
+        || external.l2_addresses().next().is_some()
         || external.routable.is_some()
 }

@@ -255,22 +255,37 @@ fn backend_keys(
 /// ports. This covers IPs that this cluster announces or that another load balancer has assigned,
 /// except for node IPs.
 ///
-/// If two services have the same address, the first service by name is the holder.
+/// If two services have the same address, one that has it from this cluster's pools is the holder,
+/// and otherwise the first service by name.
 pub(crate) fn holders<'a>(
     services: &'a BTreeMap<NamespacedName, LocalService>,
     reserved: ReservedPorts<'_>,
 ) -> BTreeMap<Address, &'a NamespacedName> {
-    let mut holders = BTreeMap::new();
+    let mut holders = pool_holders(services);
     for (name, service) in services {
         let assigned = service
             .external
             .assigned
             .iter()
             .filter(|address| !reserved.is_node(**address));
-        for address in service.external.announced.iter().chain(assigned) {
+        for address in assigned {
             holders
                 .entry(Address::from(address.to_canonical()))
                 .or_insert(name);
+        }
+    }
+    holders
+}
+
+/// Maps each address that this cluster's pools have assigned to the first service that has it.
+fn pool_holders(
+    services: &BTreeMap<NamespacedName, LocalService>,
+) -> BTreeMap<Address, &NamespacedName> {
+    let mut holders = BTreeMap::new();
+    for (name, service) in services {
+        for address in service.external.pool_addresses() {
+            let address = Address::from(address.to_canonical());
+            holders.entry(address).or_insert(name);
         }
     }
     holders
@@ -284,7 +299,8 @@ pub(crate) fn holders<'a>(
 /// |---|---|
 /// | a cluster IP | its service |
 /// | [reserved](ReservedPorts) | none |
-/// | assigned by this cluster or another load balancer, which may share it | the first service by name that uses the port |
+/// | assigned by this cluster, which may share it | the first of those services by name that uses the port |
+/// | assigned only by another load balancer | the first service by name that uses the port |
 /// | another port of such an address | its [holder](holders), which does not use it |
 /// | a backend | its service, which does not use it as a frontend |
 /// | in `externalIPs` | the first service by name |
@@ -306,20 +322,24 @@ pub(crate) fn owners<'a>(
 
     // For each load balancer IP, find the service that has a claim on all of its ports.
     let holders = holders(services, reserved);
+    let pool_holders = pool_holders(services);
     let mut external_ip_claims = Vec::new();
     for (name, service) in services.iter().filter(|(name, _)| is_served(name)) {
-        let ExternalAccess {
-            assigned,
-            announced,
-            ..
-        } = &service.external;
+        let external = &service.external;
         for frontend in
             at_other_addresses(service).filter(|frontend| !reserved.keeps(service, &frontend.key))
         {
             let key = frontend.internal_key();
             let address = IpAddr::from(frontend.key.address);
             let holder = holders.get(&key.address).copied();
-            if announced.contains(&address) || assigned.contains(&address) || key.is_node_port() {
+
+            // A status that names an address of the pools proves nothing, because it may be forged.
+            let is_assigned = if pool_holders.contains_key(&key.address) {
+                external.pool_addresses().any(|own| own == address)
+            } else {
+                external.assigned.contains(&address)
+            };
+            if is_assigned || key.is_node_port() {
                 owners.entry(key).or_insert(name);
             } else {
                 // Handle `externalIPs` last, because they have the lowest precedence when several

@@ -141,6 +141,21 @@ fn only_a_selected_node_announces_an_address() {
 }
 
 #[test]
+fn an_external_ip_is_announced_unless_a_node_has_it() {
+    let service = announced_service("shop/web", |service| {
+        let external = &mut service.external;
+        external.announced.clear();
+        external.addresses.insert(ip("172.30.1.2"));
+        external.announced_external_ips = external.addresses.clone();
+    });
+    let records = [nodes_with_roles(), vec![service]].concat();
+
+    let by_node = announced(&records, |_| unreachable(&[]));
+    let addresses: Vec<_> = by_node.into_values().flatten().collect();
+    assert_eq!(addresses, [ip("192.0.2.7")]);
+}
+
+#[test]
 fn one_node_announces_a_shared_address() {
     // Each row has the roles for the two services, and the nodes that may be chosen.
     let rows: [(&[&str], &[&str], &[&str]); 4] = [

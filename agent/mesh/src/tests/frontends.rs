@@ -330,6 +330,48 @@ fn the_owner_of_an_address_does_not_depend_on_the_size_of_services() {
     }
 }
 
+#[test]
+fn a_forged_status_cannot_take_an_address_of_the_pool() {
+    let addresses = BTreeSet::from([ip("192.0.2.8")]);
+    let in_status = ExternalAccess {
+        addresses: addresses.clone(),
+        assigned: addresses.clone(),
+        ..ExternalAccess::default()
+    };
+    let for_l2 = ExternalAccess {
+        announced: addresses.clone(),
+        ..in_status.clone()
+    };
+    let for_bgp = ExternalAccess {
+        routed: addresses,
+        ..in_status.clone()
+    };
+
+    let claim = |name: &str, port: u16, backend: &str, external: &ExternalAccess| {
+        let service = LocalService {
+            external: external.clone(),
+            ports: vec![local_port(("http", Protocol::Tcp, port))],
+            backends: [(ip(backend), ready_backend(&[HTTP]))].into(),
+            ..LocalService::default()
+        };
+        local_service(name, &service)
+    };
+    for from_pool in [for_l2, for_bgp] {
+        for port in [80, 443] {
+            let mut mesh = mesh_with_nodes([
+                claim("a/thief", port, "10.1.1.8", &in_status),
+                claim("shop/web", 80, "10.1.1.9", &from_pool),
+            ]);
+
+            let desired = mesh.desired();
+            let answers =
+                |port| answers(&desired, address("192.0.2.8"), port, ServiceKey::EXTERNAL);
+            assert_eq!(answers(80).as_deref(), Some("10.1.1.9"));
+            assert_eq!(answers(443), None);
+        }
+    }
+}
+
 /// Clients trust the whole address, also at ports that its service does not use.
 #[test]
 fn an_external_ip_cannot_take_an_address_of_the_pool() {

@@ -70,13 +70,37 @@ impl Addressing {
 
 impl Publication {
     /// Adds to the `external` settings in the record of `service` which nodes announce which addresses.
-    /// Nodes only announce addresses that come from this cluster's own pools.
+    /// Nodes only announce addresses from ranges that an administrator has configured.
     pub(super) fn add_announcements(&self, service: &Service, external: &mut ExternalAccess) {
+        // A record has one choice of nodes. If the policies differ, that for pool addresses counts.
+        self.announce_external_ips(service, external);
+        self.announce_pool_addresses(service, external);
+    }
+
+    fn announce_external_ips(&self, service: &Service, external: &mut ExternalAccess) {
+        // The record has only the external IPs within these CIDRs.
+        if self.facts.external_ips.cidrs.is_empty() {
+            return;
+        }
+        let external_ips = &external.addresses - &external.assigned;
+        if external_ips.is_empty() {
+            return;
+        }
+
+        match Announcers::of_external_ips(service, &self.objects) {
+            Announcers::None => return,
+            Announcers::All => {}
+            Announcers::Selected(selectors) => external.announcing_nodes = selectors,
+        }
+        external.announced_external_ips = external_ips;
+    }
+
+    fn announce_pool_addresses(&self, service: &Service, external: &mut ExternalAccess) {
         let pools = &self.addressing.pools;
         let Some(load_balancer) = &service.load_balancer else {
             return;
         };
-        if !pools.serves(load_balancer) || !load_balancer.allows_l2() {
+        if !pools.serves(load_balancer) {
             return;
         }
 
@@ -88,25 +112,38 @@ impl Publication {
             }
 
             let settings = &self.facts.cidrs.load_balancers;
-            match Announcers::of(service, address, settings, &self.objects) {
-                Announcers::None if self.addressing.has_seen_all_policies => continue,
+            let announcers = match Announcers::of(service, address, settings, &self.objects) {
+                _ if !load_balancer.allows_l2() => Announcers::None,
                 // An invalid policy must not make the addresses that it has announced unreachable.
-                Announcers::None | Announcers::All => {}
-                Announcers::Selected(selectors) => external.announcing_nodes = selectors,
+                Announcers::None if !self.addressing.has_seen_all_policies => Announcers::All,
+                announcers => announcers,
+            };
+
+            if announcers == Announcers::None {
+                external.routed.insert(address);
+                continue;
+            }
+            if let Announcers::Selected(selectors) = announcers {
+                external.announcing_nodes = selectors;
             }
             external.announced.insert(address);
         }
     }
 
-    /// Returns a problem if a policy asks for the announcement of the `externalIPs` of `service`.
+    /// Returns a problem if a policy asks for the `externalIPs` of `service`, but they cannot be trusted.
     pub(super) fn announcement_problem(&self, service: &Service) -> Option<String> {
+        let allowed = &self.facts.external_ips;
+        if !allowed.is_enabled || !allowed.cidrs.is_empty() {
+            return None;
+        }
+
         let address = service.external_ips.first()?;
         let mut policies = self.objects.l2_policies.values();
         let policy = policies.find(|policy| policy.has_external_ips && policy.selects(service))?;
 
         Some(format!(
-            "service {} has the external IP {address}, which nodes do not announce although {} {} asks for it; \
-             add the address to a pool, and request it with type LoadBalancer",
+            "service {} has the external IP {address}, which nodes do not announce although {} {} asks for it, \
+             because any tenant could choose any address; set --external-ip-cidr",
             service.name,
             Kind::L2Policy.name(),
             policy.name

@@ -334,6 +334,7 @@ fn policies_decide_which_nodes_announce_an_address() {
 
         let external = record.external;
         assert_eq!(external.assigned.len(), 1);
+        assert!(external.pool_addresses().eq(external.assigned.clone()));
         assert_eq!(
             !external.announced.is_empty(),
             is_announced,
@@ -347,6 +348,37 @@ fn policies_decide_which_nodes_announce_an_address() {
 
         let lacks_nodes = problems.iter().any(|text| text.contains("matches no node"));
         assert_eq!(lacks_nodes, has_selector, "{problems:?}");
+    }
+}
+
+#[test]
+fn external_ips_are_announced_only_within_the_administrators_ranges() {
+    // Each row has the allowed range, whether the policy asks for external IPs, and the outcome.
+    let rows = [
+        (Some("198.51.100.0/24"), true, Ok(true)),
+        (Some("198.51.100.0/24"), false, Ok(false)),
+        (
+            Some("203.0.113.0/24"),
+            true,
+            Err("not in the allowed ranges"),
+        ),
+        (None, true, Err("set --external-ip-cidr")),
+    ];
+
+    for (cidr, has_external_ips, expected) in rows {
+        let mut cluster = Cluster::new();
+        cluster.facts.external_ips.cidrs = cidr.iter().map(|cidr| cidr.parse().unwrap()).collect();
+        let policy = l2_policy(&json!({"externalIPs": has_external_ips}));
+        let service = with(service("shop", "web"), "externalIPs", ["198.51.100.7"]);
+
+        let (record, problems) = cluster.publish(&declare(&[policy, service]));
+
+        let announced = record.external.announced_external_ips;
+        let is_announced = announced.contains(&"198.51.100.7".parse().unwrap());
+        assert_eq!(is_announced, expected == Ok(true), "{cidr:?}");
+        if let Err(reason) = expected {
+            assert!(problems.concat().contains(reason), "{problems:?}");
+        }
     }
 }
 

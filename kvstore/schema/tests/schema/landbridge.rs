@@ -200,6 +200,8 @@ fn external_access_is_in_the_service_json() {
                 .into(),
             routable: None,
             announced: ["203.0.113.9"].map(|text| text.parse().unwrap()).into(),
+            routed: [].into(),
+            announced_external_ips: [].into(),
             announcing_nodes: [].into(),
             traffic: TrafficPolicy::Local,
             source_ranges: ["198.51.100.0/24".parse().unwrap()].into(),

@@ -21,7 +21,6 @@ pub struct L2Policy {
     pub service_selector: Selector,
     pub node_selector: Selector,
     pub has_load_balancer_ips: bool,
-    /// Whether the policy asks for the `externalIPs` of services, which nodes do not announce.
     pub has_external_ips: bool,
 }
 
@@ -56,7 +55,7 @@ impl L2Policy {
         let path = FieldPath::of(&["spec"]);
         let spec: Spec = parse(&path, &object["spec"])?;
 
-        if !spec.load_balancer_ips {
+        if !spec.load_balancer_ips && !spec.external_ips {
             warnings.push(path.error("the policy announces nothing, set loadBalancerIPs: true"));
         }
 
@@ -98,19 +97,31 @@ impl Announcers {
         objects: &Objects,
     ) -> Self {
         let policies = objects.l2_policies.values();
-        let selectors: BTreeSet<Selector> = policies
-            .filter(|policy| policy.has_load_balancer_ips && policy.selects(service))
-            .map(|policy| policy.node_selector.clone())
-            .collect();
+        let policies =
+            policies.filter(|policy| policy.has_load_balancer_ips && policy.selects(service));
 
-        if selectors.contains(&Selector::default()) {
-            Self::All
-        } else if !selectors.is_empty() {
-            Self::Selected(selectors)
-        } else if settings.contains(address) {
+        match Self::selected_by(policies.map(|policy| &policy.node_selector)) {
+            Self::None if settings.contains(address) => Self::All,
+            announcers => announcers,
+        }
+    }
+
+    /// Returns the nodes that may announce the `externalIPs` of `service`.
+    pub fn of_external_ips(service: &Service, objects: &Objects) -> Self {
+        let policies = objects.l2_policies.values();
+        let policies = policies.filter(|policy| policy.has_external_ips && policy.selects(service));
+        Self::selected_by(policies.map(|policy| &policy.node_selector))
+    }
+
+    fn selected_by<'a>(node_selectors: impl Iterator<Item = &'a Selector>) -> Self {
+        let selectors: BTreeSet<Selector> = node_selectors.cloned().collect();
+
+        if selectors.is_empty() {
+            Self::None
+        } else if selectors.contains(&Selector::default()) {
             Self::All
         } else {
-            Self::None
+            Self::Selected(selectors)
         }
     }
 }

@@ -112,6 +112,8 @@ pub(super) fn external(
         addresses: BTreeSet::new(),
         assigned: BTreeSet::new(),
         announced: BTreeSet::new(),
+        routed: BTreeSet::new(),
+        announced_external_ips: BTreeSet::new(),
         announcing_nodes: BTreeSet::new(),
         routable: None,
         traffic,

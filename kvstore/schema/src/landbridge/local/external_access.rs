@@ -83,7 +83,14 @@ pub struct ExternalAccess {
     /// them with ARP and NDP.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub announced: BTreeSet<IpAddr>,
-    /// Only a node whose labels match one of these selectors announces the addresses in `announced`.
+    /// The service's other addresses from the cluster's pools, which routers have to send to the nodes.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub routed: BTreeSet<IpAddr>,
+    /// The service's `externalIPs` that nodes announce with ARP and NDP. Tenants choose them, so they
+    /// give the service no claim on the address.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub announced_external_ips: BTreeSet<IpAddr>,
+    /// Only a node whose labels match one of these selectors announces addresses with ARP and NDP.
     /// An empty set allows all nodes.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub announcing_nodes: BTreeSet<Selector>,
@@ -103,6 +110,18 @@ pub struct ExternalAccess {
     /// (`healthCheckNodePort`). In the [`NodePortRange`], and only with [`TrafficPolicy::Local`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health_check_port: Option<NonZeroU16>,
+}
+
+impl ExternalAccess {
+    /// Returns all addresses that nodes announce with ARP and NDP.
+    pub fn l2_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.announced.union(&self.announced_external_ips).copied()
+    }
+
+    /// Returns the addresses that the cluster's own pools have given to the service.
+    pub fn pool_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.announced.union(&self.routed).copied()
+    }
 }
 
 /// Whether a node may send a service's connections to backends on any node, or only to its own.
