@@ -320,6 +320,29 @@ mod full {
             }
         }
 
+        /// Cordons a node, stops its agent and then cuts it off, as in a planned reboot. FRR keeps
+        /// the routes for the restart time despite BFD, so it must have stopped using them.
+        fn check_reboot(&mut self) {
+            let nodes = include_str!("../../deploy/demo/a/nodes.yaml");
+            let cidrs = "  podCIDRs: [\"10.1.2.0/24\"";
+            let cordoned = nodes.replace(cidrs, &format!("  unschedulable: true\n{cidrs}"));
+            self.mesh.a.apply("nodes.yaml", &cordoned).unwrap();
+            self.expect_routes_to(&["a1", "a3"]);
+
+            let cable = self.mesh.lab.link("a2").unwrap();
+            let clients = NewConnections::start(&self.host("b1"), targets());
+            self.signal("a2", "landbridge-agent", Signal::TERM);
+            clients.expect_more(50);
+            drop(clients);
+            cable.set_both(Impairment::CUT).unwrap();
+            self.expect_routes_to(&["a1", "a3"]);
+
+            cable.clear().unwrap();
+            self.mesh.a.restart_agent(1).unwrap();
+            self.mesh.a.apply("nodes.yaml", nodes).unwrap();
+            self.expect_routes_to(&NODES);
+        }
+
         /// Cuts a node's cable at the switch, so that the router's own link stays up. The hold time
         /// is longer than the test waits, so only BFD can remove the routes.
         fn check_cut_node(&self) {
@@ -368,6 +391,7 @@ mod full {
         scene.check_restarts();
         scene.check_drain();
         scene.check_cut_node();
+        scene.check_reboot();
     }
 
     #[test]

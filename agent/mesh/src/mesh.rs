@@ -860,6 +860,7 @@ impl Mesh {
             topology,
             own: &self.observed.node_addresses,
             store: &self.settings.store_addresses,
+            has_bgp: self.records.bgp.has_sessions(),
         };
         Services {
             local: &self.local,

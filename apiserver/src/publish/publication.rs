@@ -45,7 +45,7 @@ use landbridge_objects::{EndpointSlice, Objects, Pod, PolicyName};
 use self::address_owners::AddressOwners;
 use self::affected::affected;
 use self::announcements::Addressing;
-use self::bgp::RoutableServices;
+use self::bgp::BgpState;
 use self::borders::Borders;
 use self::service_budgets::ServiceBudgets;
 use self::stored_records::StoredRecords;
@@ -125,8 +125,7 @@ pub struct Publication {
     slice_keys: BTreeMap<NamespacedName, Vec<String>>,
     service_budgets: ServiceBudgets,
     gateways: Arc<Plan>,
-    routable_services: RoutableServices,
-    has_stored_advertisements: bool,
+    bgp: BgpState,
     stored: StoredRecords,
     pending: PendingWork,
     /// The items, such as pods and services, that could not be published, with the reasons.
@@ -171,8 +170,7 @@ impl Publication {
             slice_keys: BTreeMap::new(),
             service_budgets: ServiceBudgets::default(),
             gateways: Arc::default(),
-            routable_services: RoutableServices::default(),
-            has_stored_advertisements: false,
+            bgp: BgpState::default(),
             stored: StoredRecords::new(hashes),
             pending: PendingWork {
                 compares_all: true,
@@ -239,7 +237,7 @@ impl Publication {
         let records: Vec<_> = records.collect();
         for (key, value) in &records {
             self.restore_border(key, value);
-            self.restore_bgp(key);
+            self.bgp.restore(key);
             self.addressing.restore(key, value);
         }
 

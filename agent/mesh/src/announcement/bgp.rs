@@ -6,8 +6,10 @@
 //! | an address of a service | always, because every node can forward to every backend |
 //! | the same, with the traffic policy `Local`, or of a Gateway | while the node has a backend |
 //!
-//! A service's route is only a last resort if the node is drained, is excluded from load balancers,
-//! or has only terminating backends. It is not withdrawn, so that it works if no other node is left.
+//! A service's route is only a last resort if the node is drained, cordoned, shutting down or excluded
+//! from load balancers, or has only terminating backends.
+//! It is not withdrawn, so that it works if no other node is left.
+//! The same holds for a shared address if the node cannot serve all of its services.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,10 +54,7 @@ pub(crate) struct Speaker<'a> {
 pub(crate) struct ServedService<'a> {
     name: &'a NamespacedName,
     routable: &'a RoutableService,
-    /// How well the node serves the service's load balancer IPs and external IPs.
-    external: Fitness,
-    /// How well the node serves the service's cluster IPs.
-    internal: Fitness,
+    fitness: Fitness,
 }
 
 /// How well a node is suited to get the traffic of an address. Later variants are better.
@@ -81,6 +80,16 @@ impl BgpConfig {
             BgpRecordKind::Advertisement => set(&mut self.advertisements, name, key, value),
             BgpRecordKind::NodeOverride => set(&mut self.node_overrides, name, key, value),
         }
+    }
+
+    pub(crate) fn has_sessions(&self) -> bool {
+        !self.cluster_configs.is_empty()
+    }
+
+    /// Whether `node` is cordoned or shutting down.
+    pub(crate) fn is_leaving(&self, node: &NodeRef) -> bool {
+        let node_override = self.node_overrides.get(&node.node);
+        node_override.is_some_and(|node| node.is_leaving)
     }
 
     pub(crate) fn selects_node(&self, labels: &BTreeMap<String, String>) -> bool {
@@ -111,6 +120,12 @@ impl BgpConfig {
 
                 match self.plan_session(speaker, instance, overrides, peer) {
                     Ok((id, session)) => {
+                        if !self.has_advertisement(peer) {
+                            plan.problems.push(format!(
+                                "nothing is announced to router {router}, because the families of its \
+                                 CiliumBGPPeerConfig select no CiliumBGPAdvertisement; compare their labels"
+                            ));
+                        }
                         plan.sessions.insert(id, session);
                     }
                     Err(reason) => plan
@@ -130,6 +145,22 @@ impl BgpConfig {
             .values()
             .filter(|config| config.node_selector.selects_object(node_labels))
             .flat_map(|config| &config.instances)
+    }
+
+    fn has_advertisement(&self, peer: &BgpPeer) -> bool {
+        let config = peer
+            .config
+            .as_ref()
+            .and_then(|name| self.peer_configs.get(name));
+        let mut selectors = config
+            .into_iter()
+            .flat_map(|config| [&config.ipv4_advertisements, &config.ipv6_advertisements])
+            .flatten();
+
+        selectors.any(|selector| {
+            let mut advertisements = self.advertisements.values();
+            advertisements.any(|advertisement| selector.selects_object(&advertisement.labels))
+        })
     }
 
     /// Returns the session with one router, or the reason why there can be none.
@@ -238,8 +269,6 @@ fn merge(routes: &mut Routes, prefix: IpPrefix, route: Route) {
         }
         Entry::Occupied(entry) => {
             let merged = entry.into_mut();
-            merged.is_last_resort &= route.is_last_resort;
-
             let attributes = &mut merged.attributes;
             attributes.communities.extend(route.attributes.communities);
             attributes.local_preference = attributes
@@ -261,67 +290,71 @@ impl Speaker<'_> {
 
     /// Returns the routes that one entry of an advertisement asks this node to announce.
     fn routes_of(&self, entry: &BgpAdvertisementEntry) -> Vec<(IpPrefix, Route)> {
-        let route = |origin, fitness| Route {
+        let route = |origin, is_last_resort| Route {
             attributes: entry.attributes.clone(),
-            is_last_resort: fitness == Fitness::LastResort,
+            is_last_resort,
             origin,
         };
 
         if entry.addresses == AdvertisedAddresses::PodCidrs {
             let cidrs = self.pod_cidrs.iter();
             return cidrs
-                .map(|cidr| (*cidr, route(RouteOrigin::PodCidr, Fitness::Good)))
+                .map(|cidr| (*cidr, route(RouteOrigin::PodCidr, false)))
                 .collect();
         }
 
+        let last_resorts = self.poorly_served_addresses();
         let mut routes = Vec::new();
         for service in &self.services {
-            let Some((addresses, fitness)) = service.selected_by(&entry.addresses) else {
-                continue;
-            };
-            for address in addresses {
+            for address in service.selected_by(&entry.addresses).into_iter().flatten() {
                 let origin = RouteOrigin::Service(service.name.clone());
-                routes.push((IpPrefix::host(*address), route(origin, fitness)));
+                let route = route(origin, last_resorts.contains(address));
+                routes.push((IpPrefix::host(*address), route));
             }
         }
         routes
+    }
+
+    /// Returns the addresses of all services that other nodes may serve better.
+    fn poorly_served_addresses(&self) -> BTreeSet<IpAddr> {
+        self.services
+            .iter()
+            .filter(|service| service.fitness != Fitness::Good)
+            .flat_map(|service| service.routable.addresses())
+            .collect()
     }
 }
 
 impl ServedService<'_> {
     /// Returns the addresses that `advertised` selects, unless this node cannot serve them.
-    fn selected_by(
-        &self,
-        advertised: &AdvertisedAddresses,
-    ) -> Option<(&BTreeSet<IpAddr>, Fitness)> {
+    fn selected_by(&self, advertised: &AdvertisedAddresses) -> Option<&BTreeSet<IpAddr>> {
         let routable = self.routable;
-        let (selector, addresses, fitness) = match advertised {
+        let (selector, addresses) = match advertised {
             AdvertisedAddresses::PodCidrs => return None,
             AdvertisedAddresses::LoadBalancerIps(selector) => {
-                (selector, &routable.load_balancer_ips, self.external)
+                (selector, &routable.load_balancer_ips)
             }
-            AdvertisedAddresses::ExternalIps(selector) => {
-                (selector, &routable.external_ips, self.external)
-            }
-            AdvertisedAddresses::ClusterIps(selector) => {
-                (selector, &routable.cluster_ips, self.internal)
-            }
+            AdvertisedAddresses::ExternalIps(selector) => (selector, &routable.external_ips),
         };
 
-        let is_announced = fitness != Fitness::Unable && selector.selects_object(&routable.labels);
-        is_announced.then_some((addresses, fitness))
+        let is_announced =
+            self.fitness != Fitness::Unable && selector.selects_object(&routable.labels);
+        is_announced.then_some(addresses)
     }
 }
 
 impl Services<'_> {
-    /// Returns the services that BGP may announce, with how well `node` serves them.
+    /// Returns the services that BGP may announce, with how well `node` serves them. The services
+    /// `without_room` are missing from its BPF maps.
     pub(crate) fn served_services<'a>(
         &self,
         node: &NodeRef,
+        is_leaving: bool,
         services: &'a BTreeMap<NamespacedName, LocalService>,
         gateways: &Gateways<'_>,
+        without_room: &BTreeSet<&NamespacedName>,
     ) -> Vec<ServedService<'a>> {
-        let is_excluded = self.is_excluded_from_load_balancers(node);
+        let is_excluded = is_leaving || self.is_excluded_from_load_balancers(node);
 
         let mut served = Vec::new();
         for (name, service) in services {
@@ -329,33 +362,27 @@ impl Services<'_> {
                 continue;
             };
 
-            let best_fitness = if gateways.lacks_own_backend(name, service) {
+            let is_missing =
+                without_room.contains(name) || gateways.lacks_own_backend(name, service);
+            let best_fitness = if is_missing {
                 Fitness::Unable
             } else if is_excluded || self.is_drained_for(name, node) {
                 Fitness::LastResort
             } else {
                 Fitness::Good
             };
-            let fitness =
-                |policy| best_fitness.min(self.fitness_of_backends(node, service, policy));
 
             served.push(ServedService {
                 name,
                 routable,
-                external: fitness(service.external.traffic),
-                internal: fitness(service.traffic),
+                fitness: best_fitness.min(self.fitness_of_backends(node, service)),
             });
         }
         served
     }
 
-    fn fitness_of_backends(
-        &self,
-        node: &NodeRef,
-        service: &LocalService,
-        policy: TrafficPolicy,
-    ) -> Fitness {
-        if policy == TrafficPolicy::Cluster {
+    fn fitness_of_backends(&self, node: &NodeRef, service: &LocalService) -> Fitness {
+        if service.external.traffic == TrafficPolicy::Cluster {
             return Fitness::Good;
         }
 

@@ -7,8 +7,8 @@ use landbridge_bgp::BgpPlan;
 use landbridge_kvstore_schema::{BgpRecordKind, ObjectName};
 
 use super::{Mesh, OtherCni};
-use crate::ApplyError;
 use crate::announcement::bgp::Speaker;
+use crate::{ApplyError, Problem};
 
 impl Mesh {
     /// Returns this node's BGP sessions and routes. Returns `None` while the node cannot know them,
@@ -37,11 +37,18 @@ impl Mesh {
             IpAddr::V6(_) => None,
         });
 
+        let without_room = self.problems_of_maps().filter_map(|problem| match problem {
+            Problem::ServiceWithoutRoom { service, .. } => Some(service),
+            _ => None,
+        });
+
         let no_peers = BTreeMap::new();
         let services = self.service_parts(topology, &no_peers).served_services(
             &node.name,
+            self.records.bgp.is_leaving(&node.name),
             &self.records.services,
             &self.gateways(),
+            &without_room.collect(),
         );
 
         Some(self.records.bgp.plan(&Speaker {
@@ -71,6 +78,8 @@ impl Mesh {
 
         if let Some(changes) = &mut self.changes {
             changes.bgp = true;
+            // The BGP port is reserved only while there are sessions.
+            changes.all_services |= kind == BgpRecordKind::ClusterConfig;
         }
         Ok(self.records.bgp.apply(kind, name, key, value)?)
     }

@@ -41,6 +41,7 @@ const TCP_PORTS: [u16; 16] = [
 ];
 
 const SSH_PORT: u16 = 22;
+const BGP_PORT: u16 = 179;
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -55,6 +56,8 @@ pub(crate) struct ReservedPorts<'a> {
     pub(crate) own: &'a BTreeSet<IpAddr>,
     /// The IP addresses and ports at which this agent connects to the store.
     pub(crate) store: &'a BTreeSet<SocketAddr>,
+    /// Whether the cluster has BGP sessions. Any external address may then be that of a router.
+    pub(crate) has_bgp: bool,
 }
 
 impl ReservedPorts<'_> {
@@ -66,11 +69,15 @@ impl ReservedPorts<'_> {
             return true;
         }
 
+        let port = u16::from_be_bytes(frontend.port);
+        if self.has_bgp && (frontend.protocol, port) == (TCP, BGP_PORT) {
+            return true;
+        }
+
         // A service that lists a node IP in `externalIPs` may not take over the node's SSH port or
         // `NodePort` range. It may if a load balancer assigned the node IP, because an
         // administrator has chosen to allow that.
         let is_declared = !service.external.assigned.contains(&address) && !frontend.is_node_port();
-        let port = u16::from_be_bytes(frontend.port);
         let is_ssh = frontend.protocol == TCP && port == SSH_PORT;
         let is_protected_port = is_ssh || self.ports.node_ports.contains(port);
         is_declared && is_protected_port && self.is_node(address)
@@ -94,6 +101,7 @@ impl ReservedPorts<'_> {
                 WIREGUARD_PORT,
                 KEY_CHECK_PORT,
                 BORDER_PORT,
+                landbridge_bgp::bfd::PORT,
             ]
             .contains(&port),
             _ => false,

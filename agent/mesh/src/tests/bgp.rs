@@ -108,9 +108,9 @@ fn service(
         labels: label(label_key),
         load_balancer_ips: addresses.into(),
         external_ips: [ip("192.0.2.8")].into(),
-        cluster_ips: [ip("10.96.0.7")].into(),
     };
     let service = LocalService {
+        ports: vec![local_port(HTTP)],
         external: ExternalAccess {
             addresses: addresses.into(),
             routable: Some(Box::new(routable)),
@@ -198,6 +198,68 @@ fn a_service_is_announced_as_well_as_this_node_can_serve_it() {
 }
 
 #[test]
+fn routers_prefer_the_nodes_that_serve_all_services_of_a_shared_address() {
+    let cases = [("10.1.1.7", SERVICE), ("10.1.2.7", "192.0.2.7/32?")];
+
+    for (backend, expected) in cases {
+        let backend = Some((backend, ready_backend(&[HTTP])));
+        let (key, value) = service("public", TrafficPolicy::Local, backend);
+        let services = [
+            (key.replace("shop/web", "mail/smtp"), value),
+            service("public", TrafficPolicy::Cluster, None),
+        ];
+
+        let plan = plan(configuration().into_iter().chain(services));
+        assert_eq!(prefixes(&plan), [POD_CIDR, expected]);
+    }
+}
+
+#[test]
+fn a_service_that_does_not_fit_into_the_maps_is_not_announced() {
+    let service = service("public", TrafficPolicy::Cluster, None);
+    let mut mesh = mesh_with_nodes(configuration().into_iter().chain([service]));
+    mesh.settings_mut().limits.services = 3;
+    mesh.desired();
+
+    assert_eq!(prefixes(&mesh.bgp_plan().unwrap()), [POD_CIDR]);
+}
+
+#[test]
+fn no_service_gets_the_port_of_the_routers() {
+    let service = LocalService {
+        ports: vec![local_port(("bgp", Protocol::Tcp, 179))],
+        external: ExternalAccess {
+            addresses: [ip("172.30.1.254")].into(),
+            ..ExternalAccess::default()
+        },
+        ..LocalService::default()
+    };
+    let mut mesh = mesh_with_nodes([local_service("shop/web", &service)]);
+    let has_frontend = |maps: &MapContents| maps.services.keys().any(|key| key.port == [0, 179]);
+    let maps = mesh.desired();
+    assert!(has_frontend(&maps));
+
+    for record in configuration() {
+        put(&mut mesh, &record).unwrap();
+    }
+    assert!(!has_frontend(&mesh.desired()));
+}
+
+#[test]
+fn a_router_that_gets_no_advertisement_is_a_problem() {
+    for (label_key, problem_count) in [("tor", 0), ("typo", 1)] {
+        let plan = plan([
+            cluster_config("all", Selector::default(), Some(64_512)),
+            peer_config(),
+            advertisement("pods", label_key, AdvertisedAddresses::PodCidrs, 1),
+        ]);
+
+        assert_eq!(plan.sessions.len(), 1);
+        assert_eq!(plan.problems.len(), problem_count, "{:?}", plan.problems);
+    }
+}
+
+#[test]
 fn overlapping_advertisements_combine_their_attributes() {
     let all_services = || AdvertisedAddresses::LoadBalancerIps(Selector::default());
     let mut records = configuration();
@@ -243,6 +305,7 @@ fn a_session_that_cannot_be_set_up_is_a_problem() {
                 for_all("one", Some(1)),
                 for_all("two", Some(2)),
                 peer_config(),
+                advertisement("pods", "tor", AdvertisedAddresses::PodCidrs, 1),
             ],
             1,
             Some("configured twice"),
@@ -274,6 +337,7 @@ fn only_the_nodes_own_override_applies() {
     };
     let node_override = BgpNodeOverride {
         instances: [("main".to_owned(), overrides)].into(),
+        is_leaving: false,
     };
 
     for (node, asn, router_id) in [

@@ -585,9 +585,10 @@ fn no_service_gets_a_port_that_nodes_need() {
     let mut service = service();
     let store = "192.0.2.7:4001";
     service.external.addresses = ["172.30.1.1", "172.30.1.2", "192.0.2.7"].map(ip).into();
-    let ports =
-        [80, 2379, 4001, 6443, 8472, 10_250].map(|port| local_port(("http", Protocol::Any, port)));
-    service.ports = ports.into();
+    let ports = [80, 2379, 3784, 4001, 6443, 8472, 10_250];
+    service.ports = ports
+        .map(|port| local_port(("http", Protocol::Any, port)))
+        .into();
     let mut mesh = mesh_with_nodes([local_service("shop/cart", &service)]);
     mesh.settings_mut().store_addresses = [store.parse().unwrap()].into();
     let desired = mesh.desired();
@@ -611,7 +612,13 @@ fn no_service_gets_a_port_that_nodes_need() {
                 && has(node, 8472, tcp)
                 && has(node, 2379, udp)
         );
-        for (port, protocol) in [(2379, tcp), (6443, tcp), (10_250, tcp), (8472, udp)] {
+        for (port, protocol) in [
+            (2379, tcp),
+            (6443, tcp),
+            (10_250, tcp),
+            (3784, udp),
+            (8472, udp),
+        ] {
             assert!(!has(node, port, protocol), "{node} {port}");
         }
     }
@@ -625,7 +632,7 @@ fn no_service_gets_a_port_that_nodes_need() {
             .iter()
             .filter(|problem| reserved(problem))
             .count(),
-        9
+        11
     );
 }
 

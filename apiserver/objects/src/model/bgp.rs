@@ -14,6 +14,8 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeMap;
+
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use landbridge_kvstore_schema::{
     BgpAdvertisement, BgpClusterConfig, BgpNodeOverride, BgpPassword, BgpPeerConfig, BgpRecordKind,
@@ -26,6 +28,13 @@ pub use self::settings::{BgpSettings, SimpleBgp, SimpleRouter};
 use super::fields::{FieldError, FieldPath, Warnings, object_name};
 use super::policy::parse;
 use super::{Kind, ObjectId, Objects};
+
+/// The warning for an advertisement of cluster IPs. Nodes would send their packets back to the router.
+pub const CLUSTER_IP_WARNING: &str = "cluster IPs are not announced, because nodes do not serve them to \
+                                      external clients; remove ClusterIP, and use the type LoadBalancer";
+
+const NO_MATCHING_NODE: &str =
+    "its nodeSelector matches no node; label the nodes that should have these sessions";
 
 /// A validated `CiliumBGPClusterConfig`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -73,6 +82,9 @@ pub struct BgpRecords {
     pub records: Vec<(String, Vec<u8>)>,
     /// The keys whose stored values have to stay as they are, because their objects cannot be used.
     pub kept_keys: Vec<String>,
+    /// Whether a stored cluster config stays as it is. It may refer to any stored peer config, so
+    /// those have to stay as well, even if their objects are gone.
+    pub keeps_cluster_config: bool,
     /// Sentences that say which passwords and referenced objects are missing.
     pub problems: Vec<String>,
 }
@@ -102,13 +114,22 @@ pub fn records(
             }
         }
     }
-    for (name, node_override) in &objects.bgp_node_overrides {
-        let key = BgpRecordKind::NodeOverride.key(name).to_string();
-        result.records.push((key, node_override.record.encode()));
-    }
 
     let invalid_keys = objects.invalid_objects.keys().filter_map(record_key);
     result.kept_keys.extend(invalid_keys);
+
+    for (name, record) in node_overrides(&objects) {
+        let key = BgpRecordKind::NodeOverride.key(name).to_string();
+        let is_unread =
+            !objects.bgp_node_overrides.contains_key(name) && result.kept_keys.contains(&key);
+        if !is_unread {
+            result.records.push((key, record.encode()));
+        }
+    }
+    result.problems.extend(
+        configs_without_nodes(&objects)
+            .map(|name| format!("CiliumBGPClusterConfig {name}: {NO_MATCHING_NODE}")),
+    );
 
     // Nodes would end the sessions that refer to a missing record, so such a change is held back.
     for (name, config) in &objects.bgp_cluster_configs {
@@ -131,7 +152,48 @@ pub fn records(
         }
         result.kept_keys.push(key);
     }
+
+    let mut kept_keys = result.kept_keys.iter();
+    result.keeps_cluster_config =
+        kept_keys.any(|key| BgpRecordKind::ClusterConfig.has_key(key) && is_stored(key));
     result
+}
+
+/// Returns the override objects, and marks the nodes that are about to stop.
+///
+/// A reboot closes the BGP sessions like a restart of the agent, so routers keep the node's routes. FRR
+/// does so even if BFD fails afterwards. The routes therefore have to be a last resort by then.
+fn node_overrides(objects: &Objects) -> BTreeMap<&ObjectName, BgpNodeOverride> {
+    let declared = objects.bgp_node_overrides.iter();
+    let mut records: BTreeMap<_, _> = declared
+        .map(|(name, object)| (name, object.record.clone()))
+        .collect();
+
+    if !objects.bgp_cluster_configs.is_empty() {
+        for name in leaving_nodes(objects) {
+            records.entry(name).or_default().is_leaving = true;
+        }
+    }
+    records
+}
+
+fn leaving_nodes(objects: &Objects) -> impl Iterator<Item = &ObjectName> {
+    let nodes = objects.nodes.values();
+    nodes.filter(|node| node.is_leaving).map(|node| &node.name)
+}
+
+/// Returns the cluster configs that have a node selector, which matches no node.
+fn configs_without_nodes(objects: &Objects) -> impl Iterator<Item = &ObjectName> {
+    let lacks_nodes = |config: &ClusterConfig| {
+        let selector = &config.record.node_selector;
+        let mut nodes = objects.nodes.values();
+        !selector.expressions.is_empty() && !nodes.any(|node| selector.selects_object(&node.labels))
+    };
+
+    let configs = objects.bgp_cluster_configs.values();
+    configs
+        .filter(move |config| lacks_nodes(config))
+        .map(|config| &config.name)
 }
 
 fn missing_peer_config(name: &ObjectName) -> String {
@@ -172,9 +234,15 @@ pub fn unusable_parts(kind: &str, object: &Value) -> Vec<FieldError> {
     parts
 }
 
-/// Whether two snapshots have the same BGP objects. The Secrets are compared only if BGP uses one.
+/// Whether two snapshots have the same BGP records. Secrets and nodes count only if BGP uses them.
 pub fn is_same(one: &Objects, other: &Objects, settings: &BgpSettings) -> bool {
     let uses_secrets = settings.simple.is_some() || !other.bgp_peer_configs.is_empty();
+    let has_sessions = settings.simple.is_some() || !other.bgp_cluster_configs.is_empty();
+    let have_same_nodes = || {
+        one.nodes.ptr_eq(&other.nodes)
+            || (leaving_nodes(one).eq(leaving_nodes(other))
+                && configs_without_nodes(one).eq(configs_without_nodes(other)))
+    };
 
     one.bgp_cluster_configs == other.bgp_cluster_configs
         && one.bgp_peer_configs == other.bgp_peer_configs
@@ -183,6 +251,7 @@ pub fn is_same(one: &Objects, other: &Objects, settings: &BgpSettings) -> bool {
         && one.invalid_objects == other.invalid_objects
         && one.is_complete == other.is_complete
         && (!uses_secrets || one.secrets.diff(&other.secrets).next().is_none())
+        && (!has_sessions || have_same_nodes())
 }
 
 fn record_key(id: &ObjectId) -> Option<String> {

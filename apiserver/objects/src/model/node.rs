@@ -11,6 +11,10 @@ use landbridge_kvstore_schema::{
 };
 
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[expect(
+    clippy::struct_excessive_bools,
+    reason = "they are independent conditions"
+)]
 pub struct Node {
     pub name: ObjectName,
     pub labels: BTreeMap<String, String>,
@@ -31,6 +35,8 @@ pub struct Node {
     pub is_lost: bool,
     /// Whether the node is not `Ready` because its container runtime has no working CNI plugin.
     pub lacks_network_plugin: bool,
+    /// Whether the node is cordoned, or its kubelet has begun a graceful shutdown.
+    pub is_leaving: bool,
     /// An ID that changes each time the node boots. It is empty if unknown.
     pub boot_id: String,
     /// The public WireGuard endpoint from the node's annotation.

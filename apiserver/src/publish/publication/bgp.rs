@@ -1,5 +1,7 @@
 //! Publishes the BGP configuration, and decides which service addresses nodes may announce.
 
+use std::collections::BTreeSet;
+
 use landbridge_kvstore_schema::{
     AdvertisedAddresses, BgpRecordKind, LocalService, RoutableService,
 };
@@ -8,49 +10,38 @@ use landbridge_objects::{Kind, ObjectId, Objects, Service, bgp};
 use super::{Publication, Subject};
 use crate::publish::records::Records;
 
-/// Which services need a [`RoutableService`]. Most clusters save its bytes for most services.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum RoutableServices {
-    #[default]
-    None,
-    WithExternalAddresses,
-    All,
+/// What the publisher has to remember about the BGP records.
+#[derive(Default)]
+pub(super) struct BgpState {
+    /// Whether services need a [`RoutableService`]. Clusters without BGP save its bytes.
+    has_advertisements: bool,
+    /// Whether the store had any advertisement when this publisher started.
+    had_advertisements: bool,
+    /// The keys of the peer configs that the store may have.
+    peer_config_keys: BTreeSet<String>,
 }
 
-impl RoutableServices {
-    /// `has_stored_advertisements` says whether the store had any when this publisher started.
-    fn of(objects: &Objects, has_stored_advertisements: bool) -> Self {
-        let advertisements = objects.bgp_advertisements.values();
-        let has_cluster_ips = advertisements
-            .flat_map(|advertisement| &advertisement.record.entries)
-            .any(|entry| matches!(entry.addresses, AdvertisedAddresses::ClusterIps(_)));
-
-        // The store may have an advertisement that this process could never read.
-        let is_unread_advertisement = |id: &ObjectId| {
-            let is_known = |name| objects.bgp_advertisements.contains_key(&name);
-            id.kind() == Kind::BgpAdvertisement.name()
-                && !id.cluster_scoped_name().is_some_and(is_known)
-        };
-        let may_have_unknown = has_stored_advertisements
-            && (!objects.is_complete
-                || objects.invalid_objects.keys().any(is_unread_advertisement));
-
-        if has_cluster_ips || may_have_unknown {
-            Self::All
-        } else if objects.bgp_advertisements.is_empty() {
-            Self::None
-        } else {
-            Self::WithExternalAddresses
+impl BgpState {
+    /// Notes a key that an earlier publisher has written.
+    pub(super) fn restore(&mut self, key: &str) {
+        self.had_advertisements |= BgpRecordKind::Advertisement.has_key(key);
+        if BgpRecordKind::PeerConfig.has_key(key) {
+            self.peer_config_keys.insert(key.to_owned());
         }
+    }
+
+    /// Whether nodes may know an advertisement. The store can have one that this process could
+    /// never read.
+    fn may_have_advertisements(&self, objects: &Objects) -> bool {
+        let is_advertisement = |id: &ObjectId| id.kind() == Kind::BgpAdvertisement.name();
+        let may_lack_one =
+            !objects.is_complete || objects.invalid_objects.keys().any(is_advertisement);
+
+        !objects.bgp_advertisements.is_empty() || (self.had_advertisements && may_lack_one)
     }
 }
 
 impl Publication {
-    /// Notes a key that an earlier publisher has written.
-    pub(super) fn restore_bgp(&mut self, key: &str) {
-        self.has_stored_advertisements |= BgpRecordKind::Advertisement.has_key(key);
-    }
-
     /// Schedules the records that depend on the BGP objects, if these differ from `old_objects`.
     pub(super) fn update_bgp(&mut self, old_objects: &Objects) {
         let settings = &self.facts.bgp;
@@ -64,14 +55,15 @@ impl Publication {
         self.pending
             .earlier_keys
             .extend(old_keys.chain(old.kept_keys));
+        self.pending
+            .earlier_keys
+            .extend(self.bgp.peer_config_keys.iter().cloned());
         self.pending.affected.insert(Subject::Bgp);
 
-        let routable = RoutableServices::of(
-            &settings.add_simple_setup(&self.objects),
-            self.has_stored_advertisements,
-        );
-        if routable != self.routable_services {
-            self.routable_services = routable;
+        let objects = settings.add_simple_setup(&self.objects);
+        let has_advertisements = self.bgp.may_have_advertisements(&objects);
+        if has_advertisements != self.bgp.has_advertisements {
+            self.bgp.has_advertisements = has_advertisements;
             self.pending.compares_all = true;
         }
     }
@@ -82,7 +74,17 @@ impl Publication {
             self.stored.contains(key)
         });
 
-        for key in &bgp.kept_keys {
+        let peer_config_keys = &mut self.bgp.peer_config_keys;
+        if !bgp.keeps_cluster_config {
+            peer_config_keys.clear();
+        }
+        let keys = bgp.records.iter().map(|(key, _)| key).chain(&bgp.kept_keys);
+        peer_config_keys.extend(
+            keys.filter(|key| BgpRecordKind::PeerConfig.has_key(key))
+                .cloned(),
+        );
+
+        for key in bgp.kept_keys.iter().chain(&self.bgp.peer_config_keys) {
             self.stored.confirm(key);
         }
         records.records.extend(bgp.records);
@@ -114,7 +116,7 @@ impl Publication {
         service: &Service,
         record: &LocalService,
     ) -> Option<Box<RoutableService>> {
-        if self.routable_services == RoutableServices::None {
+        if !self.bgp.has_advertisements {
             return None;
         }
 
@@ -136,9 +138,6 @@ impl Publication {
         // The record has only the external IPs within these CIDRs.
         if !self.facts.external_ips.cidrs.is_empty() {
             routable.external_ips = &external.addresses - &external.assigned;
-        }
-        if self.routable_services == RoutableServices::All {
-            routable.cluster_ips = record.addresses.iter().copied().collect();
         }
 
         if routable == RoutableService::default() {

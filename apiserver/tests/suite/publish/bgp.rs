@@ -1,5 +1,6 @@
 //! Which BGP records a cluster publishes, and which addresses it lets nodes announce.
 
+use std::collections::BTreeMap;
 use std::hash::RandomState;
 use std::net::IpAddr;
 use std::time::UNIX_EPOCH;
@@ -182,5 +183,94 @@ fn services_stay_routable_while_the_stored_advertisement_cannot_be_read() {
                 _ => None,
             });
         assert!(record.unwrap().external.routable.is_some());
+    }
+}
+
+#[test]
+fn a_deleted_peer_config_stays_as_long_as_a_stored_cluster_config_needs_it() {
+    const OLD_KEY: &str = "landbridge/local/bgp/peer-configs/old";
+    let manifests = |reference: &str, peer_config: &str| {
+        let peer =
+            json!({"name": "r", "peerAddress": "192.0.2.1", "peerConfigRef": {"name": reference}});
+        let instance = json!({"name": "main", "localASN": 64512, "peers": [peer]});
+        let object = |kind: &str, name: &str, spec: Value| json!({"apiVersion": "cilium.io/v2", "kind": kind, "metadata": {"name": name}, "spec": spec});
+
+        let cluster_config = object(
+            "CiliumBGPClusterConfig",
+            "all",
+            json!({"bgpInstances": [instance]}),
+        );
+        let peer_config = object("CiliumBGPPeerConfig", peer_config, json!({}));
+        objects(&format!("{cluster_config}\n---\n{peer_config}"))
+    };
+
+    for restarts in [false, true] {
+        let mut store = BTreeMap::<String, Vec<u8>>::new();
+        let mut publication = Publication::new(facts("a", 1), RandomState::new());
+
+        // The peer config is renamed first, and the reference follows later.
+        for (reference, peer_config, is_old_stored) in [
+            ("old", "old", true),
+            ("old", "new", true),
+            ("old", "newer", true),
+            ("newer", "newer", false),
+        ] {
+            if restarts {
+                publication = Publication::new(facts("a", 1), RandomState::new());
+                publication.replace_stored(store.iter().map(|(key, value)| (&key[..], &value[..])));
+            }
+
+            publication.set_objects(manifests(reference, peer_config), Allocations::default());
+            for write in publication.writes(UNIX_EPOCH).flatten() {
+                match write {
+                    Write::Put { key, value } => store.insert(key, value),
+                    Write::Delete { key } => store.remove(&key),
+                };
+            }
+            assert_eq!(
+                store.contains_key(OLD_KEY),
+                is_old_stored,
+                "{reference} {peer_config} {restarts}"
+            );
+        }
+    }
+}
+
+#[test]
+fn nodes_decide_about_last_resorts_and_unused_configs() {
+    const OVERRIDE_KEY: &str = "landbridge/local/bgp/node-overrides/a1";
+    let not_ready =
+        |message: &str| json!([{"type": "Ready", "status": "False", "message": message}]);
+
+    // Each row has the node's rack, whether it is cordoned, its conditions, and whether it is leaving.
+    let rows = [
+        ("one", false, json!([]), false),
+        ("one", true, json!([]), true),
+        ("one", false, not_ready("node is shutting down"), true),
+        ("one", false, not_ready("container runtime is down"), false),
+        ("two", false, json!([]), false),
+    ];
+    for (rack, is_cordoned, conditions, is_leaving) in rows {
+        let address = json!({"type": "InternalIP", "address": "172.30.1.1"});
+        let node = json!({
+            "apiVersion": "v1",
+            "kind": "Node",
+            "metadata": {"name": "a1", "labels": {"rack": rack}},
+            "spec": {"unschedulable": is_cordoned},
+            "status": {"addresses": [address], "conditions": conditions},
+        });
+        let instance = json!({"name": "main", "localASN": 64512, "peers": [{"name": "r", "peerAddress": "192.0.2.1"}]});
+        let config = json!({
+            "apiVersion": "cilium.io/v2",
+            "kind": "CiliumBGPClusterConfig",
+            "metadata": {"name": "one"},
+            "spec": {"nodeSelector": {"matchLabels": {"rack": "one"}}, "bgpInstances": [instance]},
+        });
+
+        let (records, problems) =
+            publish(&objects(&format!("{node}\n---\n{config}")), &facts("a", 1));
+
+        assert_eq!(records.contains_key(OVERRIDE_KEY), is_leaving, "{node}");
+        assert_eq!(problems.concat().contains("matches no node"), rack == "two");
     }
 }

@@ -66,6 +66,7 @@ fn node(name: &str, pod_cidr: Option<&str>) -> Node {
         ignored_cidrs: Vec::new(),
         is_network_unavailable: false,
         lacks_network_plugin: false,
+        is_leaving: false,
         is_lost: false,
         boot_id: String::new(),
     }

@@ -151,12 +151,22 @@ impl Entry {
         };
         let selector = selector.read_for_objects(&path.field("selector"))?;
 
-        let addresses = options.addresses.iter().map(|kind| match kind {
-            ServiceAddress::LoadBalancer => AdvertisedAddresses::LoadBalancerIps(selector.clone()),
-            ServiceAddress::Cluster => AdvertisedAddresses::ClusterIps(selector.clone()),
-            ServiceAddress::External => AdvertisedAddresses::ExternalIps(selector.clone()),
-        });
-        Ok(addresses.collect())
+        let mut addresses = Vec::new();
+        for kind in &options.addresses {
+            let selector = selector.clone();
+            match kind {
+                ServiceAddress::LoadBalancer => {
+                    addresses.push(AdvertisedAddresses::LoadBalancerIps(selector));
+                }
+                ServiceAddress::External => {
+                    addresses.push(AdvertisedAddresses::ExternalIps(selector));
+                }
+                ServiceAddress::Cluster => {
+                    warnings.push(path.field("service").error(super::CLUSTER_IP_WARNING));
+                }
+            }
+        }
+        Ok(addresses)
     }
 }
 

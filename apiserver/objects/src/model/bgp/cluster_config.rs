@@ -208,7 +208,10 @@ impl NodeOverride {
             instances.insert(instance.name, instance_override);
         }
 
-        let record = BgpNodeOverride { instances };
+        let record = BgpNodeOverride {
+            instances,
+            is_leaving: false,
+        };
         Ok(Self { name, record })
     }
 }

@@ -75,7 +75,7 @@ fn graceful_restart_is_on_unless_it_is_turned_off() {
 fn each_kind_of_service_address_gets_an_entry_with_the_attributes() {
     let entry = json!({
         "advertisementType": "Service",
-        "service": {"addresses": ["LoadBalancerIP", "ClusterIP"]},
+        "service": {"addresses": ["LoadBalancerIP", "ExternalIP"]},
         "selector": {"matchExpressions": [{"key": "any", "operator": "NotIn", "values": ["never"]}]},
         "attributes": {"localPreference": 150, "communities": {"standard": ["65000:1"], "wellKnown": ["no-export"], "large": ["1:2:3"]}},
     });
@@ -84,7 +84,7 @@ fn each_kind_of_service_address_gets_an_entry_with_the_attributes() {
     let advertisement =
         Advertisement::from_kubernetes(&advertisement_with(&entry), &mut warnings).unwrap();
 
-    let [load_balancers, cluster_ips] = &advertisement.record.entries[..] else {
+    let [load_balancers, external_ips] = &advertisement.record.entries[..] else {
         panic!("{advertisement:?}");
     };
     assert!(matches!(
@@ -92,11 +92,11 @@ fn each_kind_of_service_address_gets_an_entry_with_the_attributes() {
         AdvertisedAddresses::LoadBalancerIps(_)
     ));
     assert!(matches!(
-        cluster_ips.addresses,
-        AdvertisedAddresses::ClusterIps(_)
+        external_ips.addresses,
+        AdvertisedAddresses::ExternalIps(_)
     ));
-    assert_eq!(cluster_ips.attributes.communities.len(), 3);
-    assert_eq!(cluster_ips.attributes.local_preference, Some(150));
+    assert_eq!(external_ips.attributes.communities.len(), 3);
+    assert_eq!(external_ips.attributes.local_preference, Some(150));
     assert!(warnings.is_empty());
 }
 
@@ -108,12 +108,16 @@ fn what_announces_less_than_it_says_is_a_warning() {
             "not supported",
         ),
         (
-            json!({"advertisementType": "Service", "service": {"addresses": ["ClusterIP"]}}),
+            json!({"advertisementType": "Service", "service": {"addresses": ["ExternalIP"]}}),
             "without a selector",
         ),
         (
-            json!({"advertisementType": "Service", "selector": {}, "service": {"addresses": ["ClusterIP"], "aggregationLengthIPv4": 24}}),
+            json!({"advertisementType": "Service", "selector": {}, "service": {"addresses": ["ExternalIP"], "aggregationLengthIPv4": 24}}),
             "aggregation",
+        ),
+        (
+            json!({"advertisementType": "Service", "selector": {}, "service": {"addresses": ["ClusterIP"]}}),
+            "cluster IPs are not announced",
         ),
     ];
 

@@ -23,6 +23,7 @@ pub struct NodeSpec {
     pub pod_cidr: Option<String>,
     #[serde(rename = "podCIDRs")]
     pub pod_cidrs: Option<Vec<String>>,
+    pub unschedulable: Option<bool>,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

@@ -32,9 +32,11 @@ impl Node {
         // assigned to the node in an annotation.
         let assigned_spec = types::NodeSpec {
             pod_cidr: None,
+            unschedulable: None,
             pod_cidrs: annotation(annotations::POD_CIDRS)
                 .map(|cidrs| cidrs.split(',').map(str::to_owned).collect()),
         };
+        let is_cordoned = object.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
         let declared_spec = object.spec.filter(|spec| {
             spec.pod_cidr.is_some() || spec.pod_cidrs.iter().flatten().next().is_some()
         });
@@ -61,7 +63,8 @@ impl Node {
             ignored_cidrs: Vec::new(),
             is_network_unavailable: has_condition(&status, "NetworkUnavailable", "True"),
             is_lost: has_condition(&status, "Ready", "Unknown"),
-            lacks_network_plugin: lacks_network_plugin(&status),
+            lacks_network_plugin: is_not_ready_because(&status, "NetworkReady=false"),
+            is_leaving: is_cordoned || is_not_ready_because(&status, "node is shutting down"),
             boot_id: status
                 .node_info
                 .and_then(|info| info.boot_id)
@@ -98,15 +101,15 @@ fn has_condition(status: &types::NodeStatus, condition_type: &str, value: &str) 
     })
 }
 
-/// Whether the kubelet reports that the container runtime's network is not ready. The kubelet has
-/// one reason for all faults, so only the message tells them apart. It quotes the runtime's
-/// condition `NetworkReady`, which the Container Runtime Interface defines.
-fn lacks_network_plugin(status: &types::NodeStatus) -> bool {
+/// Whether the kubelet reports the node as not ready, with `cause` in its message. The kubelet has one
+/// reason for all faults, so only the message tells them apart. It quotes the runtime's condition
+/// `NetworkReady`, which the Container Runtime Interface defines.
+fn is_not_ready_because(status: &types::NodeStatus, cause: &str) -> bool {
     status.conditions.iter().flatten().any(|condition| {
         let message = condition.message.as_deref().unwrap_or_default();
         condition.condition_type.as_deref() == Some("Ready")
             && condition.status.as_deref() == Some("False")
-            && message.contains("NetworkReady=false")
+            && message.contains(cause)
     })
 }
 

@@ -10,7 +10,7 @@ use landbridge_api::policies::File;
 use landbridge_checks as checks;
 use landbridge_kvstore_schema::IpPrefix;
 use landbridge_objects::policy_lint::lint_files;
-use landbridge_objects::{Kind, bgp, load_balancer_pool};
+use landbridge_objects::{bgp, load_balancer_pool};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -557,10 +557,9 @@ impl CiliumCluster {
         findings.extend(self.chaining_findings());
         findings.extend(self.policy_findings());
         findings.extend(self.dormant_host_policies_finding());
-        findings.extend(self.address_objects.iter().flat_map(bgp_gaps));
+        findings.extend(self.bgp_findings());
         findings.extend(self.pool_findings());
         findings.extend(self.outdated_objects_finding());
-        findings.extend(self.announced_external_ips_finding());
         findings.extend(self.unread_kind_findings());
         findings.extend(self.annotation_findings());
         findings.extend(self.external_ip_finding());
@@ -663,21 +662,23 @@ impl CiliumCluster {
         })
     }
 
-    /// Reports the services whose `externalIPs` an L2 policy may announce.
-    fn announced_external_ips_finding(&self) -> Option<Finding> {
-        let mut objects = self.address_objects.iter();
-        let policy = objects.find(|object| {
-            kind(object) == Kind::L2Policy.name() && object.data["spec"]["externalIPs"] == true
-        })?;
+    /// Reports each part of a BGP object that would have no effect.
+    fn bgp_findings(&self) -> Vec<Finding> {
+        // Cilium does not serve cluster IPs to external clients either, unless kube-proxy does, or
+        // a setting that has its own finding.
+        let replaces_kube_proxy = self.setting("kube-proxy-replacement") == Some("true");
 
-        let names = list_names(self.services_with_external_ips())?;
-        Some(Finding {
-            outcome: Missing,
-            text: format!(
-                "{}: nodes do not announce the externalIPs of {names}",
-                name(policy)
-            ),
-        })
+        let mut findings = Vec::new();
+        for object in &self.address_objects {
+            for gap in bgp::unusable_parts(kind(object), &json!(object)) {
+                let is_harmless = replaces_kube_proxy && gap.message == bgp::CLUSTER_IP_WARNING;
+                findings.push(Finding {
+                    outcome: if is_harmless { Differs } else { Missing },
+                    text: format!("{}: {gap}", name(object)),
+                });
+            }
+        }
+        findings
     }
 
     fn services_with_external_ips(&self) -> impl Iterator<Item = &DynamicObject> {
@@ -839,17 +840,6 @@ fn policy_gaps(policy: &DynamicObject) -> Vec<Finding> {
             text: format!("{}: {}: {}", name(policy), gap.field, gap.message),
         })
         .collect()
-}
-
-/// Returns a line of the migration report for each part of a BGP object that would have no effect.
-fn bgp_gaps(object: &DynamicObject) -> Vec<Finding> {
-    let gaps = bgp::unusable_parts(kind(object), &json!(object));
-
-    let findings = gaps.into_iter().map(|gap| Finding {
-        outcome: Missing,
-        text: format!("{}: {gap}", name(object)),
-    });
-    findings.collect()
 }
 
 #[cfg(test)]
@@ -1030,7 +1020,7 @@ mod tests {
             (pool("192.0.2.0/24"), json!([]), true),
             (pool("224.0.0.0/24"), json!([]), false),
             (policy(), json!([]), true),
-            (policy(), json!(["192.0.2.1"]), false),
+            (policy(), json!(["192.0.2.1"]), true),
         ];
         for (address_object, external_ips, can_move) in rows {
             let cluster = CiliumCluster {
@@ -1040,6 +1030,25 @@ mod tests {
             };
             let Assessment { findings, values } = cluster.assess();
             assert_eq!(values.is_some(), can_move, "{findings:?}");
+        }
+    }
+
+    #[test]
+    fn announced_cluster_ips_are_lost_only_if_kube_proxy_has_served_them() {
+        let entry = json!({"advertisementType": "Service", "selector": {}, "service": {"addresses": ["ClusterIP"]}});
+        let advertisement = json!({
+            "apiVersion": "cilium.io/v2",
+            "kind": "CiliumBGPAdvertisement",
+            "metadata": {"name": "all"},
+            "spec": {"advertisements": [entry]},
+        });
+
+        for (replacement, expected) in [("true", Differs), ("false", Missing)] {
+            let cluster = CiliumCluster {
+                address_objects: vec![serde_json::from_value(advertisement.clone()).unwrap()],
+                ..with_settings(json!({"kube-proxy-replacement": replacement}))
+            };
+            assert_eq!(cluster.bgp_findings()[0].outcome, expected);
         }
     }
 

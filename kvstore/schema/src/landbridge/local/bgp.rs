@@ -252,7 +252,6 @@ pub enum AdvertisedAddresses {
     PodCidrs,
     LoadBalancerIps(Selector),
     ExternalIps(Selector),
-    ClusterIps(Selector),
 }
 
 /// The path attributes that an administrator can give to a route.
@@ -351,6 +350,9 @@ impl fmt::Display for Community {
 pub struct BgpNodeOverride {
     /// The overrides by the name of the [`BgpInstance`].
     pub instances: BTreeMap<String, BgpInstanceOverride>,
+    /// Whether the node is cordoned or shutting down, so that routers should prefer other nodes.
+    #[serde(skip_serializing_if = "is_default")]
+    pub is_leaving: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -376,8 +378,13 @@ pub struct RoutableService {
     pub load_balancer_ips: BTreeSet<IpAddr>,
     #[serde(skip_serializing_if = "is_default")]
     pub external_ips: BTreeSet<IpAddr>,
-    #[serde(skip_serializing_if = "is_default")]
-    pub cluster_ips: BTreeSet<IpAddr>,
+}
+
+impl RoutableService {
+    /// Returns all addresses that an advertisement can select.
+    pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.load_balancer_ips.union(&self.external_ips).copied()
+    }
 }
 
 impl LandbridgeRecord for BgpClusterConfig {}
