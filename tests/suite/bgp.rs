@@ -21,6 +21,7 @@ const NODES: [&str; 3] = ["a1", "a2", "a3"];
 /// The addresses of the service. Its class keeps the nodes from answering ARP and NDP for them.
 const SERVICE: [&str; 2] = ["172.30.1.210:80", "[fd30:1::d2]:80"];
 const PASSWORD: &str = "change-me";
+const WHY: &str = "why 203.0.113.9 a/shop/site:80";
 
 type BgpScene = Scene<Router>;
 
@@ -238,6 +239,8 @@ fn a_router_keeps_the_routes_while_an_agent_restarts() {
         "172.30.1.254 172.30.1.210/32 service shop/site normal 65000:100",
     );
 
+    scene.expect_exit(WHY, 5, "a1 announces 172.30.1.210 to router 172.30.1.254");
+
     let earlier_changes = scene.fixture.route_changes();
     let clients = NewConnections::start(&scene.host("b1"), targets());
     scene.restart_agent(2, Signal::KILL, &clients, 20);
@@ -256,6 +259,7 @@ fn a_router_keeps_the_routes_while_an_agent_restarts() {
     scene.apply_password("wrong");
     let status = scene.expect("status a", "that both sides have the same password");
     assert!(!status.contains("wrong") && !scene.mesh.a.log_tails().contains(PASSWORD));
+    scene.expect_exit(WHY, 3, "no BGP session is established");
 }
 
 mod full {
@@ -422,6 +426,12 @@ mod full {
         let without_bfd = objects.replace("bfd: \"true\"", "bfd: \"false\"");
         scene.mesh.a.apply("bgp.yaml", &without_bfd).unwrap();
         scene.expect("status a", "a1,a2,a3 172.30.1.254 65000 established - ");
+        scene.expect_routes_to(&NODES);
+
+        let for_others = without_bfd.replace("namespace: shop", "namespace: other");
+        scene.mesh.a.apply("bgp.yaml", &for_others).unwrap();
+        scene.expect_exit(WHY, 3, "let a CiliumBGPAdvertisement select the service");
+        scene.mesh.a.apply("bgp.yaml", &without_bfd).unwrap();
         scene.expect_routes_to(&NODES);
 
         // The restart time is longer than this waits, so the nodes have to end the sessions.

@@ -1,11 +1,13 @@
 //! Forwards each `clusterctl why` request to the agent of the node that is being traced.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use landbridge_api::trace::trace_client::TraceClient;
 use landbridge_api::trace::trace_server::Trace;
 use landbridge_api::trace::{
-    ArriveRequest, ArriveResponse, DepartRequest, DepartResponse, FindRequest, FindResponse, Pod,
+    ArriveRequest, ArriveResponse, DepartRequest, DepartResponse, ExternalAddress, FindRequest,
+    FindResponse, Pod,
 };
 use landbridge_kvstore_schema::{
     Gateway, LandbridgeRecord, LocalPod, LocalService, NamespacedName, ObjectName,
@@ -54,7 +56,13 @@ impl Trace for TraceService {
     }
 
     async fn find(&self, request: Request<FindRequest>) -> Result<Response<FindResponse>, Status> {
-        Ok(Response::new(self.look_up(&request.get_ref().name).await?))
+        let request = request.into_inner();
+
+        let mut response = self.look_up(&request.name).await?;
+        if request.with_external_addresses && response.is_service {
+            response.external_addresses = self.external_addresses(&request.name).await?;
+        }
+        Ok(Response::new(response))
     }
 }
 
@@ -106,6 +114,28 @@ impl TraceService {
         })
     }
 
+    async fn external_addresses(&self, service: &str) -> Result<Vec<ExternalAddress>, AdminError> {
+        let Ok(name) = service.parse::<NamespacedName>() else {
+            return Ok(Vec::new());
+        };
+        let key = LocalService::key(&name).to_string();
+        let Some(record) = self.0.store.get(&key).await? else {
+            return Ok(Vec::new());
+        };
+
+        let external = LocalService::decode(&record.key, &record.value)?.external;
+        let for_l2: BTreeSet<_> = external.l2_addresses().collect();
+        let routable = external.routable.unwrap_or_default();
+        let routable: BTreeSet<_> = routable.addresses().collect();
+
+        let addresses = external.addresses.iter().map(|address| ExternalAddress {
+            address: address.to_string(),
+            allows_l2: for_l2.contains(address),
+            allows_bgp: routable.contains(address),
+        });
+        Ok(addresses.collect())
+    }
+
     /// Looks up the source pod of a trace. Fails if the pod is missing, unscheduled or has ended.
     async fn sender(&self, name: &str) -> Result<Pod, Status> {
         let cluster = self.0.config.cluster();
@@ -151,6 +181,7 @@ pub(super) fn find(objects: &Objects, name: &str) -> FindResponse {
         is_service: service.is_some(),
         is_node: false,
         service_ports: ports.collect(),
+        external_addresses: Vec::new(),
     }
 }
 

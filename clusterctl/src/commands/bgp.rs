@@ -76,7 +76,8 @@ impl Routes {
     }
 }
 
-async fn fetch(cluster: &Cluster, node: String) -> anyhow::Result<Vec<Route>> {
+/// Returns the routes that a node announces in its established sessions.
+pub(super) async fn fetch(cluster: &Cluster, node: String) -> anyhow::Result<Vec<Route>> {
     let mut client = BgpClient::new(cluster.channel.clone()).max_decoding_message_size(usize::MAX);
 
     let response = client.list_routes(ListRoutesRequest { node }).await;

@@ -7,6 +7,7 @@
 //!
 //! This program calls both clusters itself, so that no cluster has to trust another one with its policies.
 
+mod announcements;
 mod answer;
 mod clusters;
 mod print;
@@ -17,6 +18,7 @@ use std::process::ExitCode;
 
 use anyhow::{Context as _, bail};
 use clap::Args;
+use landbridge_api::admin::NodeStatus;
 use landbridge_api::trace::destination::Kind;
 use landbridge_api::trace::{DepartRequest, Destination, FindRequest, FindResponse, NextHop, Step};
 use landbridge_output::{Format, print_line};
@@ -28,6 +30,7 @@ use self::answer::{Answer, NodeStep};
 use self::clusters::Clusters;
 use self::target::Protocol;
 pub(crate) use self::target::{Name, Target};
+use crate::client::admin::Cluster;
 use crate::client::contexts::Contexts;
 use crate::runtime;
 use crate::terminal::reading::SUMMARY;
@@ -41,7 +44,7 @@ use crate::terminal::reading::SUMMARY;
 #[command(after_help = EXAMPLES)]
 pub(crate) struct Why {
     /// Source: CLUSTER/NAMESPACE/POD, CLUSTER/NODE, or an external IP address, for which only
-    /// prefilters are checked
+    /// prefilters and the announcement of the service's addresses are checked
     #[arg(value_name = "CLIENT")]
     from: String,
     /// Destination: a pod or service as CLUSTER/NAMESPACE/NAME:PORT, CLUSTER/NODE:PORT, an IP
@@ -297,7 +300,8 @@ impl Why {
     }
 
     /// Asks a node in the server's cluster whether a prefilter (a CIDR deny list) drops an external
-    /// client's packets. Nothing else is checked, so the verdict is otherwise unknown.
+    /// client's packets, and checks how a service's addresses are announced. Nothing else is checked,
+    /// so the verdict is otherwise unknown.
     async fn trace_external_client(
         &self,
         client: IpAddr,
@@ -320,7 +324,20 @@ impl Why {
         };
 
         let name = clusters.open(&context).await?;
-        let steps = prefilter_steps(clusters, &name, client).await?;
+        let member = clusters
+            .member(&name)
+            .context("bug: not connected to the server's cluster")?;
+        let cluster = &member.cluster;
+
+        let status = cluster.api.clone().get_status(SUMMARY).await;
+        let nodes = status
+            .map_err(|status| cluster.error(&status))?
+            .into_inner()
+            .nodes;
+        let mut steps = prefilter_steps(cluster, &nodes, client).await?;
+        if let Name::Object { name: service, .. } = &to.name {
+            steps.extend(announcements::steps(cluster, &nodes, client, service, to.port).await?);
+        }
 
         let mut answer = Answer::new(
             &self.from,
@@ -331,7 +348,7 @@ impl Why {
             node: name.clone(),
             step,
         }));
-        if answer.steps.is_empty() {
+        if !answer.steps.iter().any(NodeStep::is_obstacle) {
             answer.allowed = None;
             answer.unknown.push(format!(
                 "no prefilter drops {client}. Nothing else is examined for an external client: clusterctl observe {name} --ip {client}"
@@ -489,29 +506,17 @@ fn destination_in(cluster: &str, kind: Kind) -> Destination {
 /// A trace cannot start outside the cluster, so this traces a ping in the opposite direction, from
 /// any node with a live agent to `client`, and keeps only the steps named `prefilter`.
 async fn prefilter_steps(
-    clusters: &Clusters<'_>,
-    cluster_name: &str,
+    cluster: &Cluster,
+    nodes: &[NodeStatus],
     client: IpAddr,
 ) -> anyhow::Result<Vec<Step>> {
-    let member = clusters
-        .member(cluster_name)
-        .context("bug: not connected to the server's cluster")?;
-    let cluster = &member.cluster;
-    let status = cluster
-        .api
-        .clone()
-        .get_status(SUMMARY)
-        .await
-        .map_err(|status| cluster.error(&status))?
-        .into_inner();
-    let node = status
-        .nodes
-        .into_iter()
+    let node = nodes
+        .iter()
         .find(|node| node.reporting)
-        .with_context(|| format!("no node of cluster {cluster_name} reports"))?;
+        .context("no node of the server's cluster reports")?;
 
     let request = DepartRequest {
-        node: node.name,
+        node: node.name.clone(),
         destination: Some(destination_in("", Kind::Address(client.to_string()))),
         protocol: Protocol::Icmp.number(),
         port: ECHO_REQUEST,
@@ -590,6 +595,7 @@ async fn find(clusters: &Clusters<'_>, cluster: &str, name: &str) -> anyhow::Res
         .trace()
         .find(FindRequest {
             name: name.to_owned(),
+            ..FindRequest::default()
         })
         .await;
     Ok(response

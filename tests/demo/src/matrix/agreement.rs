@@ -265,7 +265,7 @@ impl fmt::Display for Health {
 }
 
 fn ask_why(scene: &Scene, client: Client) -> Result<Value> {
-    // For an external client, `why` examines only prefilters. So the question is asked for a sender that takes the same path
+    // For an external client, `why` examines no backends. So the question is asked for a sender that takes the same path
     // from the first node on: the node itself, or for the Gateway a pod without an egress policy.
     let is_gateway = client.frontend == Frontend::Gateway;
     let sender = match client.origin() {
