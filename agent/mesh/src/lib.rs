@@ -50,6 +50,7 @@ mod node_table;
 
 mod address_ranges;
 mod names;
+mod policy_name;
 
 mod packing;
 
@@ -85,9 +86,10 @@ pub use node_table::{EntryChange, Named, NodeTable};
 pub use packing::pack;
 pub use policy::{
     Allowed, DecidingRule, HttpMatcher, NameSelector, NearestRule, PolicyExplanation, PolicyLookup,
-    PolicyMatch, PolicyName, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget,
-    RuleList, TrustDomain,
+    PolicyMatch, ProxiedPod, ProxyRuleSet, ProxyRules, Request, RequestTarget, RuleList,
+    TrustDomain,
 };
+pub use policy_name::PolicyName;
 pub use prefilter::Prefilter;
 pub use problem::{ApplyError, Problem};
 pub use records::MeshNode;

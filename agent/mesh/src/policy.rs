@@ -42,7 +42,6 @@ mod explanation;
 mod hosts;
 pub(crate) mod identity_updates;
 mod merger;
-mod name;
 mod named_ports;
 mod nearest_rule;
 mod needed_records;
@@ -74,13 +73,12 @@ use landbridge_kvstore_schema::{
 
 use crate::nodes::topology::Topology;
 use crate::records::{IpOwner, Records, own_record};
-use crate::{FullMap, LocalNode, MapContents, MapLimits, Problem};
+use crate::{FullMap, LocalNode, MapContents, MapLimits, PolicyName, Problem};
 
 pub use explanation::{DecidingRule, PolicyExplanation, PolicyLookup, PolicyMatch};
 pub(crate) use hosts::HOST;
 pub(crate) use identity_updates::EditedRules;
 pub(crate) use landbridge_kvstore_schema::NAMESPACE_LABEL;
-pub use name::PolicyName;
 pub(crate) use named_ports::Subject;
 pub use nearest_rule::NearestRule;
 pub(crate) use nearest_rule::{is_of_namespace, port_text};

@@ -21,10 +21,10 @@ use super::resolution::RuleKeys;
 use super::rule_sets::RuleSet;
 use super::selector_cache::SelectorCache;
 use super::{
-    Policies, PolicyContext, PolicyName, ResolvedPolicy, SelectedPolicies, Subject, blocked_by,
+    Policies, PolicyContext, ResolvedPolicy, SelectedPolicies, Subject, blocked_by,
     full_policy_map, namespaces_of,
 };
-use crate::Problem;
+use crate::{PolicyName, Problem};
 
 /// The cached results for each policy, by direction and by the pod ports that the rules name.
 pub(super) type SectionCache =

@@ -12,9 +12,8 @@
 
 use landbridge_kvstore_schema::{NamespacedName, PolicyRule};
 
-use super::PolicyName;
 use super::proxy_rules::RuleList;
-use crate::MapLimits;
+use crate::{MapLimits, PolicyName};
 
 /// The budget as a multiple of the size of the policy map. Rules may overlap, so policies that fit
 /// into the map can cost more than the map has entries.

@@ -14,9 +14,9 @@ use landbridge_bpf_verdict::{Decision, PolicyQuery, Rules, decide};
 use landbridge_kvstore_schema::{NamespacedName, Tier, TierAction, TieredRule};
 
 use super::merger::isolates;
-use super::name::PolicyName;
 use super::rule_sets::RuleSet;
 use super::{Policies, ResolvedPolicy};
+use crate::PolicyName;
 
 /// The fields of a packet that policies match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

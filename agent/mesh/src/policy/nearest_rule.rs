@@ -10,8 +10,8 @@ use landbridge_kvstore_schema::{
 };
 
 use super::NAMESPACE_LABEL;
-use super::name::PolicyName;
 use super::{Policies, PolicyLookup};
+use crate::PolicyName;
 use crate::maps::protocol_numbers;
 
 /// Prefix for the labels of a pod's namespace (Cilium, `PodNamespaceMetaLabelsPrefix`).

@@ -20,7 +20,8 @@ use landbridge_bpf_verdict::{Decision, PolicyQuery, Rules};
 use landbridge_kvstore_schema::{ClusterName, DnsPattern, IpPrefix, Layer7Rules, NamespacedName};
 use serde::{Deserialize, Serialize};
 
-use super::{PolicyLookup, PolicyName, hash};
+use super::{PolicyLookup, hash};
+use crate::PolicyName;
 
 /// The rules of all pods on this node that have L7 or mTLS rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

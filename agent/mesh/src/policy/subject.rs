@@ -11,7 +11,7 @@ use landbridge_kvstore_schema::{
 };
 use serde::{Deserialize, Serialize};
 
-use super::name::PolicyName;
+use crate::PolicyName;
 
 /// The pod selector of a policy record, which may be decodable even if the rules are not.
 #[derive(Serialize, Deserialize)]
