@@ -2,7 +2,7 @@
 
 use std::fmt::Display;
 use std::net::SocketAddr;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 use landbridge_bpf_loader::PinnedIpcache;
 use landbridge_demo::{Load, Mesh, Requests, WEB_PORT};
@@ -395,9 +395,14 @@ fn an_idle_connection_to_a_deleted_backend_is_closed(mesh: &mut Mesh) {
         process.log().contains("idle")
     });
 
-    // A new agent does not keep look-ups, and an idle connection has no flows.
-    mesh.a.restart_agent(1).unwrap();
+    // A new agent does not keep look-ups, and an idle connection has no flows. But a single late flow
+    // would make the agent keep the backend for minutes, so restart it again in that case.
+    let mut next_restart = Instant::now();
     wait_until("the node to forget the backend", || {
+        if Instant::now() >= next_restart {
+            mesh.a.restart_agent(1).unwrap();
+            next_restart = Instant::now() + TIMEOUT;
+        }
         known_pods(mesh, "a2", &mesh.b).is_empty()
     });
 
