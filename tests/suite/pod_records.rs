@@ -2,12 +2,12 @@
 
 use std::fmt::Display;
 use std::net::SocketAddr;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use landbridge_bpf_loader::PinnedIpcache;
 use landbridge_demo::{Load, Mesh, Requests, WEB_PORT};
 use landbridge_lab::requirement::{Requirement, met};
-use landbridge_lab::{Deployment, Flags, RunningPod, wait_until};
+use landbridge_lab::{Deployment, Flags, RunningPod, try_wait_until, wait_until};
 use serde_json::{Value, json};
 
 use crate::two_clusters::{Credentials, both_clusters_answer_for_a_global_service, start_with};
@@ -395,16 +395,15 @@ fn an_idle_connection_to_a_deleted_backend_is_closed(mesh: &mut Mesh) {
         process.log().contains("idle")
     });
 
-    // A new agent does not keep look-ups, and an idle connection has no flows. But a single late flow
-    // would make the agent keep the backend for minutes, so restart it again in that case.
-    let mut next_restart = Instant::now();
-    wait_until("the node to forget the backend", || {
-        if Instant::now() >= next_restart {
-            mesh.a.restart_agent(1).unwrap();
-            next_restart = Instant::now() + TIMEOUT;
-        }
-        known_pods(mesh, "a2", &mesh.b).is_empty()
+    // The agent has read the backend's record to name the connection's flows, and a restart makes it
+    // forget that record. If the new agent sees one more flow, it reads the record again and keeps it
+    // for minutes. Another restart then helps, because the idle connection has no further flows.
+    let has_forgotten = (0..3).any(|_| {
+        mesh.a.restart_agent(1).unwrap();
+        let knows_no_pod = || known_pods(mesh, "a2", &mesh.b).is_empty();
+        try_wait_until("the node to forget the backend", TIMEOUT, knows_no_pod).is_ok()
     });
+    assert!(has_forgotten, "the node still knows a pod of cluster b");
 
     // The pods keep running, so only the client's node can end the connection.
     for pod in ["web-b1", "web-b2"] {
