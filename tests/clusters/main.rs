@@ -82,17 +82,27 @@ fn the_manifests_of_the_guides_are_valid(cluster: &Kubernetes) {
     cluster
         .kubectl(&["apply", "--filename", deploy.join("crds").to_str().unwrap()])
         .unwrap();
-    let suite = programs_of("gateway")
-        .expect("`cargo xtask test --full kubernetes` installs the CRDs of Gateway API");
-    let crds = suite.join("source/config/crd/standard");
-    cluster
-        .kubectl(&[
-            "apply",
-            "--server-side",
-            "--filename",
-            crds.to_str().unwrap(),
-        ])
-        .unwrap();
+
+    // Landbridge does not install the CRDs of Gateway API and of the Network Policy API.
+    for (suite, path) in [
+        ("gateway", "standard"),
+        (
+            "network-policy",
+            "standard/policy.networking.k8s.io_clusternetworkpolicies.yaml",
+        ),
+    ] {
+        let folder = programs_of(suite)
+            .expect("`cargo xtask test --full kubernetes` downloads the CRDs of both APIs");
+        let crds = folder.join("source/config/crd").join(path);
+        cluster
+            .kubectl(&[
+                "apply",
+                "--server-side",
+                "--filename",
+                crds.to_str().unwrap(),
+            ])
+            .unwrap();
+    }
     cluster
         .wait_for("condition=Established", &["crd", "--all"])
         .unwrap();

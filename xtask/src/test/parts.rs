@@ -4,7 +4,7 @@
 
 use crate::setup::{
     Extra, GATEWAY_TESTS, HELM, HUBBLE, INTEROP, LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18,
-    LINUX_7_3, Linux, PROMETHEUS, SPIFFE, TAILSCALE,
+    LINUX_7_3, Linux, NETWORK_POLICY_TESTS, PROMETHEUS, SPIFFE, TAILSCALE,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,7 +42,11 @@ pub(super) const PARTS: &[Part] = &[
     part(
         "kubernetes",
         "clusters::full::pods_have_the_network_*",
-        &[KUBERNETES, Need::Setup(Extra::Programs(&GATEWAY_TESTS))],
+        &[
+            KUBERNETES,
+            Need::Setup(Extra::Programs(&GATEWAY_TESTS)),
+            Need::Setup(Extra::Programs(&NETWORK_POLICY_TESTS)),
+        ],
     )
     .with_root(),
     part(
