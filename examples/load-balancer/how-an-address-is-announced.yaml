@@ -7,3 +7,4 @@ spec:
   loadBalancerIPs: true
   serviceSelector: {}                          # all services
   nodeSelector: {matchLabels: {role: edge}}
+  interfaces: ["^eth[0-9]+"]                   # regular expressions; by default all uplinks

@@ -26,6 +26,7 @@ mod installation;
 mod ipv6_clusters;
 mod kernels;
 mod kubernetes_api;
+mod l2_policies;
 mod launcher;
 mod layer7;
 mod monitoring;

@@ -54,7 +54,9 @@ mod policy_name;
 
 mod packing;
 
-pub use announcement::address_claims::{AddressClaims, ClaimAction, ClaimKind, MacAddress};
+pub use announcement::address_claims::{
+    AddressClaims, AddressConflict, ClaimAction, ClaimKind, MacAddress,
+};
 pub use announcement::announcing_node::Announcements;
 pub use encryption::{
     DevicePeer, EncryptedNode, EncryptedNodes, Encryption, EncryptionPlan, EpochProgress,

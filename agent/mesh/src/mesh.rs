@@ -48,8 +48,8 @@ use crate::services::slow_start::{SlowStart, SlowStarts};
 use crate::services::traffic::Traffic;
 use crate::services::{HealthCheck, ServiceSummary, Services, ServicesInMaps};
 use crate::{
-    ApplyError, CalledService, ClaimKind, DrainedBackends, Encryption, MacAddress, MapContents,
-    PathMtus, PathQuality, Problem, ProxyRules, Reachability,
+    AddressConflict, ApplyError, CalledService, ClaimKind, DrainedBackends, Encryption,
+    MapContents, PathMtus, PathQuality, Problem, ProxyRules, Reachability,
 };
 
 pub use address_names::AddressName;
@@ -202,8 +202,8 @@ struct Observations {
     path_mtus: PathMtus,
     /// The paths that the forwarder has chosen.
     forwarded_routes: Arc<ForwardedRoutes>,
-    /// The load balancer addresses of this node that another machine already uses.
-    address_conflicts: BTreeMap<IpAddr, MacAddress>,
+    /// The load balancer addresses that this node should announce, but cannot.
+    address_conflicts: BTreeMap<IpAddr, AddressConflict>,
 }
 
 /// Indexes over the store records, and results cached from the last computation of the map
@@ -430,9 +430,8 @@ impl Mesh {
         &self.observed.path_mtus
     }
 
-    /// Sets the load balancer addresses that this node should announce, but that another machine
-    /// already uses.
-    pub fn set_address_conflicts(&mut self, conflicts: BTreeMap<IpAddr, MacAddress>) {
+    /// Sets the load balancer addresses that this node should announce, but cannot.
+    pub fn set_address_conflicts(&mut self, conflicts: BTreeMap<IpAddr, AddressConflict>) {
         self.observed.address_conflicts = conflicts;
     }
 
@@ -560,14 +559,20 @@ impl Mesh {
                 })
             });
 
-        let address_conflicts = self
-            .observed
-            .address_conflicts
-            .iter()
-            .map(|(address, mac)| Problem::AddressInUse {
-                address: *address,
-                mac: mac.map(|byte| format!("{byte:02x}")).join(":"),
-            });
+        let address_conflicts =
+            self.observed
+                .address_conflicts
+                .iter()
+                .map(|(&address, conflict)| match conflict {
+                    AddressConflict::InUse(mac) => Problem::AddressInUse {
+                        address,
+                        mac: mac.map(|byte| format!("{byte:02x}")).join(":"),
+                    },
+                    AddressConflict::NoInterface(uplinks) => Problem::AddressWithoutInterface {
+                        address,
+                        uplinks: uplinks.clone(),
+                    },
+                });
 
         self.rejected_record_problems()
             .chain(address_conflicts)

@@ -260,6 +260,14 @@ pub enum Problem {
     )]
     AddressInUse { address: IpAddr, mac: String },
     #[error(
+        "load balancer address {address} is not announced: its CiliumL2AnnouncementPolicy matches none of the node's \
+         uplinks ({}); change the policy's interfaces, or exclude the node with its nodeSelector", uplinks.join(", ")
+    )]
+    AddressWithoutInterface {
+        address: IpAddr,
+        uplinks: Vec<String>,
+    },
+    #[error(
         "clients of service {service} lose their session when a preferred cluster returns: the backends of other clusters do \
          not fit into BPF map {} with {} entries; raise --map-size {}=… of the agent", map.name, map.size, map.name
     )]

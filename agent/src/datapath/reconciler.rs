@@ -33,7 +33,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use landbridge_agent_mesh::{
-    Announcements, ForwardedRoutes, MacAddress, Mesh, MeshNode, NodeChange, Pass, PassScope,
+    AddressConflict, Announcements, ForwardedRoutes, Mesh, MeshNode, NodeChange, Pass, PassScope,
     ProbeTarget, ProbeTargets, Problem as MeshProblem, Reachability,
 };
 use landbridge_bpf_loader::DatapathError;
@@ -67,7 +67,7 @@ use crate::host::node_network::Routing;
 use crate::host::pod_namespaces::PodNamespaces;
 use crate::host::repair_schedule::{RepairSchedule, audit_interval};
 use crate::host::routes::{Route, RouteTable};
-use crate::node::plan::{EpochReport, NodePlan};
+use crate::node::plan::{AddressPlan, EpochReport, NodePlan};
 use crate::store::feeds::{PREFIXES, StoreEvent};
 
 /// The maximum number of store events that the reconciler handles in one batch.
@@ -153,8 +153,8 @@ pub(crate) struct AddressStatus {
     /// The load balancer IPs that this node has taken over from the node that normally announces
     /// them.
     pub(crate) taken_over: BTreeSet<IpAddr>,
-    /// Addresses that this node should announce, but that another machine already uses.
-    pub(crate) conflicts: BTreeMap<IpAddr, MacAddress>,
+    /// Addresses that this node should announce, but cannot.
+    pub(crate) conflicts: BTreeMap<IpAddr, AddressConflict>,
 }
 
 /// A request to attach the BPF programs to a new WireGuard interface, with the reply channel.
@@ -767,10 +767,16 @@ impl Reconciler {
 
     /// Publishes the addresses to announce, and the nodes whose health that choice depends on.
     fn publish_announcements(&self) {
-        let Some(Announcements { claims, mut nodes }) = self.mesh.announcements() else {
+        let Some(Announcements {
+            claims,
+            interfaces,
+            mut nodes,
+        }) = self.mesh.announcements()
+        else {
             return;
         };
-        send_if_changed(&self.plan.announced_addresses, Some(claims));
+        let plan = AddressPlan { claims, interfaces };
+        send_if_changed(&self.plan.announced_addresses, Some(plan));
 
         // A node with outdated records is a problem only if it is alive.
         for problem in &self.problems {

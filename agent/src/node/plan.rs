@@ -10,7 +10,7 @@ use landbridge_agent_mesh::{
     ProbeTargets, ReturnProbe, SlowStarts, WantedCertificates,
 };
 use landbridge_bgp::BgpPlan;
-use landbridge_kvstore_schema::{NodeEpochs, NodeGateways, RecordSelection};
+use landbridge_kvstore_schema::{InterfacePattern, NodeEpochs, NodeGateways, RecordSelection};
 use tokio::sync::watch;
 
 use crate::host::pod_namespaces::NamespacePaths;
@@ -52,7 +52,15 @@ pub(crate) struct NodePlan {
 }
 
 /// The load balancer addresses that this node should announce, or `None` before the store is read.
-pub(crate) type WantedAddresses = Option<BTreeMap<IpAddr, ClaimKind>>;
+pub(crate) type WantedAddresses = Option<AddressPlan>;
+
+/// The addresses that this node announces with ARP and NDP.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct AddressPlan {
+    pub(crate) claims: BTreeMap<IpAddr, ClaimKind>,
+    /// The patterns for the uplinks of those addresses that a policy limits to some uplinks.
+    pub(crate) interfaces: BTreeMap<IpAddr, BTreeSet<InterfacePattern>>,
+}
 
 /// The response to serve to external load balancers on each service's `healthCheckNodePort`.
 pub(crate) type HealthChecks = BTreeMap<NonZeroU16, HealthCheck>;

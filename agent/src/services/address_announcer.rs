@@ -16,6 +16,7 @@
 //! Gateway addresses while no proxy is running.
 
 mod arp;
+mod interface_filter;
 mod ndp;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +28,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use landbridge_agent_mesh::{AddressClaims, ClaimAction, ClaimKind, MacAddress};
+use landbridge_agent_mesh::{AddressClaims, AddressConflict, ClaimAction, ClaimKind, MacAddress};
 use landbridge_bpf_loader::GatewayAddressMap;
 use landbridge_bpf_maps::Address;
 use landbridge_daemon::chain;
@@ -37,11 +38,12 @@ use tokio::time::{MissedTickBehavior, interval, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
 use self::arp::ArpSocket;
+use self::interface_filter::InterfaceFilter;
 use self::ndp::NdpSocket;
 use crate::datapath::OpenDatapath;
 use crate::datapath::reconciler::AddressStatus;
 use crate::host::netlink::{Netlink, NetlinkError};
-use crate::host::node_network::Uplinks;
+use crate::host::node_network::{Uplink, Uplinks};
 use crate::host::sysctl;
 use crate::node::NodeContext;
 use crate::node::plan::WantedAddresses;
@@ -58,6 +60,7 @@ pub(crate) struct AddressAnnouncer {
     uplinks: Uplinks,
     gateway_addresses: GatewayAddressMap,
     wanted: watch::Receiver<WantedAddresses>,
+    filter: InterfaceFilter,
     status: watch::Sender<AddressStatus>,
 }
 
@@ -82,6 +85,7 @@ pub(super) fn start(node: &mut NodeContext<'_>, datapath: &mut OpenDatapath) -> 
         uplinks: node.uplinks.clone(),
         gateway_addresses,
         wanted: node.plan.announced_addresses.subscribe(),
+        filter: InterfaceFilter::default(),
         status: datapath.address_status.clone(),
     };
 
@@ -125,7 +129,7 @@ impl AddressAnnouncer {
         let is_needed = |wanted: &WantedAddresses| {
             wanted
                 .as_ref()
-                .is_some_and(|wanted| !(wanted.is_empty() && held.is_empty()))
+                .is_some_and(|wanted| !(wanted.claims.is_empty() && held.is_empty()))
         };
         if self.wanted.wait_for(is_needed).await.is_err() {
             return std::future::pending().await;
@@ -185,10 +189,7 @@ impl AddressAnnouncer {
                 }
                 readable = any_readable(&links) => {
                     readable.context("cannot read ARP and NDP packets")?;
-                    for (address, owner) in links.iter().flat_map(Link::answers) {
-                        let action = claims.on_answer(Instant::now(), address, owner);
-                        self.execute(action, &links).await;
-                    }
+                    self.read_answers(&mut claims, &links).await;
                 }
                 () = sleep_until(deadline.unwrap_or_else(Instant::now).into()), if deadline.is_some() => {
                     let due = claims.due(Instant::now());
@@ -196,16 +197,44 @@ impl AddressAnnouncer {
                 }
             }
 
-            let conflicts = claims.conflicts(Instant::now());
             self.publish(AddressStatus {
                 held: Some(claims.held()),
                 taken_over: claims.taken_over(),
-                conflicts,
+                conflicts: self.conflicts(&claims),
             });
         }
     }
 
+    async fn read_answers(&self, claims: &mut AddressClaims, links: &[Link]) {
+        for link in links {
+            for (address, owner) in link.answers() {
+                if self.filter.allows(link.index, address) {
+                    let action = claims.on_answer(Instant::now(), address, owner);
+                    self.execute(action, links).await;
+                }
+            }
+        }
+    }
+
+    fn conflicts(&self, claims: &AddressClaims) -> BTreeMap<IpAddr, AddressConflict> {
+        let mut conflicts = BTreeMap::new();
+        for (address, mac) in claims.conflicts(Instant::now()) {
+            conflicts.insert(address, AddressConflict::InUse(mac));
+        }
+
+        for address in self.filter.addresses_without_uplink() {
+            let names = self.ethernet_uplinks().map(|uplink| uplink.name.clone());
+            conflicts.insert(address, AddressConflict::NoInterface(names.collect()));
+        }
+        conflicts
+    }
+
+    fn ethernet_uplinks(&self) -> impl Iterator<Item = &Uplink> {
+        self.uplinks.iter().filter(|uplink| uplink.is_ethernet)
+    }
+
     /// Restores the kernel parameters and proxy neighbours that another program has removed, as systemd-networkd does.
+    /// Removes the proxy neighbours of uplinks that an address may no longer use.
     async fn repair(&self, held: &BTreeSet<IpAddr>) -> anyhow::Result<()> {
         if held.is_empty() {
             return Ok(());
@@ -213,16 +242,22 @@ impl AddressAnnouncer {
         let entries: BTreeSet<_> = self.netlink.proxy_neighbours().await?.into_iter().collect();
 
         for uplink in self
-            .uplinks
-            .iter()
-            .filter(|uplink| uplink.is_ethernet && sysctl::has_interface(&uplink.name))
+            .ethernet_uplinks()
+            .filter(|uplink| sysctl::has_interface(&uplink.name))
         {
             sysctl::answer_for_proxy_neighbours(&uplink.name)?;
 
             for &address in held {
-                if !entries.contains(&(uplink.index, address)) {
+                let is_wanted = self.filter.allows(uplink.index, address);
+                let exists = entries.contains(&(uplink.index, address));
+
+                if is_wanted && !exists {
                     self.netlink
                         .add_proxy_neighbour(uplink.index, address)
+                        .await?;
+                } else if exists && !is_wanted {
+                    self.netlink
+                        .remove_proxy_neighbour(uplink.index, address)
                         .await?;
                 }
             }
@@ -239,8 +274,13 @@ impl AddressAnnouncer {
     }
 
     async fn set_wanted(&mut self, claims: &mut AddressClaims, links: &[Link]) {
-        let wanted = self.wanted.borrow_and_update().clone().unwrap_or_default();
-        let released = claims.set_wanted(Instant::now(), &wanted);
+        let mut wanted = self.wanted.borrow_and_update().clone().unwrap_or_default();
+        self.filter = InterfaceFilter::new(&wanted.interfaces, &self.uplinks);
+        for address in self.filter.addresses_without_uplink() {
+            wanted.claims.remove(&address);
+        }
+
+        let released = claims.set_wanted(Instant::now(), &wanted.claims);
         self.execute(released, links).await;
         self.write_gateway_addresses();
     }
@@ -250,7 +290,7 @@ impl AddressAnnouncer {
             .wanted
             .borrow()
             .iter()
-            .flatten()
+            .flat_map(|wanted| &wanted.claims)
             .filter(|(_, kind)| **kind != ClaimKind::Service)
             .map(|(address, _)| Address::from(*address))
             .collect();
@@ -265,7 +305,7 @@ impl AddressAnnouncer {
     /// Returns the MAC address of each Ethernet uplink that still exists, by interface index.
     async fn uplink_macs(&self) -> Result<BTreeMap<u32, MacAddress>, NetlinkError> {
         let mut macs = BTreeMap::new();
-        for uplink in self.uplinks.iter().filter(|uplink| uplink.is_ethernet) {
+        for uplink in self.ethernet_uplinks() {
             if let Some(interface) = self.netlink.interface(&uplink.name).await? {
                 macs.insert(interface.index, interface.mac);
             }
@@ -323,6 +363,11 @@ impl AddressAnnouncer {
 
     async fn execute_at(&self, link: &Link, action: ClaimAction) -> anyhow::Result<()> {
         match action {
+            ClaimAction::Take(address)
+            | ClaimAction::Confirm(address)
+            | ClaimAction::Ask(address)
+            | ClaimAction::Announce(address)
+                if !self.filter.allows(link.index, address) => {}
             ClaimAction::Take(address) | ClaimAction::Confirm(address) => {
                 self.netlink
                     .add_proxy_neighbour(link.index, address)

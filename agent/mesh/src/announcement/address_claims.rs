@@ -55,6 +55,15 @@ pub enum ClaimKind {
     GatewayStandby,
 }
 
+/// Why a node does not announce an address that it should announce.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum AddressConflict {
+    /// The machine with this MAC address uses it.
+    InUse(MacAddress),
+    /// Its policy allows none of the node's uplinks, which have these names.
+    NoInterface(Vec<String>),
+}
+
 /// An action that the agent has to perform for a load balancer address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ClaimAction {

@@ -20,7 +20,9 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use landbridge_kvstore_schema::{LocalService, NamespacedName, ObjectName, TrafficPolicy};
+use landbridge_kvstore_schema::{
+    InterfacePattern, L2Announcer, LocalService, NamespacedName, ObjectName, TrafficPolicy,
+};
 
 use crate::announcement::address_claims::ClaimKind;
 use crate::names::{LocalEndpoint, NodeRef};
@@ -57,6 +59,9 @@ impl Gateways<'_> {
 pub struct Announcements {
     /// The addresses that this node announces, or would take over if their owner stopped answering.
     pub claims: BTreeMap<IpAddr, ClaimKind>,
+    /// The patterns for the uplinks on which this node may announce a claimed address. An address
+    /// without an entry is announced on all uplinks.
+    pub interfaces: BTreeMap<IpAddr, BTreeSet<InterfacePattern>>,
     /// The nodes that own or stand by for an address. This node has to probe them, because it may
     /// be next in line.
     pub nodes: BTreeSet<NodeRef>,
@@ -139,6 +144,10 @@ impl Services<'_> {
                 continue;
             };
             announcements.claims.insert(address, kind);
+
+            if let Some(patterns) = self.own_interfaces(&services) {
+                announcements.interfaces.insert(address, patterns);
+            }
         }
         announcements
     }
@@ -203,16 +212,42 @@ impl Services<'_> {
     }
 
     fn may_announce(&self, service: &LocalService, node: &NodeRef) -> bool {
-        let selectors = &service.external.announcing_nodes;
-        if selectors.is_empty() {
-            return true;
-        }
+        let mut announcers = self.announcers_on(service, &node.node);
+        service.external.announcers.is_empty() || announcers.next().is_some()
+    }
 
-        let record = self.own.original_node(&node.node);
-        record.is_some_and(|record| {
-            let mut selectors = selectors.iter();
-            selectors.any(|selector| selector.selects_object(&record.labels))
+    /// Returns the announcers of `service` that select a node of this cluster.
+    fn announcers_on<'a>(
+        &self,
+        service: &'a LocalService,
+        node: &ObjectName,
+    ) -> impl Iterator<Item = &'a L2Announcer> {
+        service.external.announcers.iter().filter(move |announcer| {
+            let record = self.own.original_node(node);
+            record.is_some_and(|record| announcer.nodes.selects_object(&record.labels))
         })
+    }
+
+    /// Returns the patterns for the uplinks on which this node announces the address of `services`, or
+    /// `None` for all uplinks. Each service and each policy adds to them.
+    fn own_interfaces(
+        &self,
+        services: &[(&NamespacedName, &LocalService)],
+    ) -> Option<BTreeSet<InterfacePattern>> {
+        let mut patterns = BTreeSet::new();
+        for (_, service) in services {
+            if service.external.announcers.is_empty() {
+                return None;
+            }
+
+            for announcer in self.announcers_on(service, &self.local.node) {
+                if announcer.interfaces.is_empty() {
+                    return None;
+                }
+                patterns.extend(announcer.interfaces.iter().cloned());
+            }
+        }
+        Some(patterns)
     }
 
     /// Whether an operator has drained a node of this cluster, or the service or the whole cluster.

@@ -5,22 +5,22 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use landbridge_kvstore_schema::{
-    Drains, ExternalAccess, Gateway, GatewayLease, LandbridgeRecord, LocalBackend, LocalService,
-    NamespacedName, Node, Protocol, Ramp, RoutingKey, TrafficPolicy,
+    Drains, ExternalAccess, Gateway, GatewayLease, InterfacePattern, L2Announcer, LandbridgeRecord,
+    LocalBackend, LocalService, NamespacedName, Node, Protocol, Ramp, RoutingKey, TrafficPolicy,
 };
 use proptest::prelude::*;
 
 use super::fixture::*;
 use super::interest::selector;
 use crate::{
-    AddressClaims, ClaimAction, ClaimKind, LocalEndpoint, LocalNode, MacAddress, MapContents, Mesh,
-    MeshSettings, PassScope, Problem, Reachability,
+    AddressClaims, AddressConflict, ClaimAction, ClaimKind, LocalEndpoint, LocalNode, MacAddress,
+    MapContents, Mesh, MeshSettings, PassScope, Problem, Reachability,
 };
 
 const NODES: [&str; 3] = ["a1", "a2", "a3"];
 const HTTP: (&str, Protocol, u16) = ("http", Protocol::Tcp, 80);
 
-fn labelled_node(name: &str, labels: &[(&str, &str)]) -> Record {
+pub(super) fn labelled_node(name: &str, labels: &[(&str, &str)]) -> Record {
     let number = &name[1..];
     let labels = labels
         .iter()
@@ -115,9 +115,21 @@ fn announced_service(name: &str, change: impl FnOnce(&mut LocalService)) -> Reco
 /// Returns a service that only the nodes with one of these `roles` may announce.
 fn service_for_roles(name: &str, roles: &[&str]) -> Record {
     announced_service(name, |service| {
-        let selectors = roles.iter().map(|role| selector(&[("role", role)]));
-        service.external.announcing_nodes = selectors.collect();
+        let announcers = roles.iter().map(|role| announcer(role, &[]));
+        service.external.announcers = announcers.collect();
     })
+}
+
+fn announcer(role: &str, interfaces: &[&str]) -> L2Announcer {
+    L2Announcer {
+        nodes: selector(&[("role", role)]),
+        interfaces: patterns(interfaces),
+    }
+}
+
+fn patterns(texts: &[&str]) -> BTreeSet<InterfacePattern> {
+    let patterns = texts.iter().map(|text| InterfacePattern::new(text));
+    patterns.collect::<Result<_, _>>().unwrap()
 }
 
 /// Returns the nodes a1 to a3, whose label `role` has their name.
@@ -125,6 +137,46 @@ fn nodes_with_roles() -> Vec<Record> {
     NODES
         .map(|name| labelled_node(name, &[("role", name)]))
         .into()
+}
+
+#[test]
+fn a_node_uses_the_interfaces_of_all_policies_that_select_it() {
+    let on_eth0 = || announcer("a1", &["eth0"]);
+    let on_eth1 = || announcer("a1", &["eth1"]);
+
+    // Each row has the announcers of the services that share the address, and the patterns of node a1.
+    let rows = [
+        (vec![vec![on_eth0()]], Some(&["eth0"][..])),
+        (vec![vec![on_eth0(), on_eth1()]], Some(&["eth0", "eth1"])),
+        (
+            vec![vec![on_eth0()], vec![on_eth1()]],
+            Some(&["eth0", "eth1"]),
+        ),
+        (
+            vec![vec![on_eth0(), announcer("other", &[])]],
+            Some(&["eth0"]),
+        ),
+        (vec![vec![on_eth0(), announcer("a1", &[])]], None),
+        (vec![vec![on_eth0()], vec![]], None),
+    ];
+    for (services, expected) in rows {
+        let mut records = nodes_with_roles();
+        for (index, announcers) in services.iter().enumerate() {
+            records.push(announced_service(&format!("shop/web-{index}"), |service| {
+                service.external.announcers = announcers.iter().cloned().collect();
+            }));
+        }
+        let mut mesh = mesh_with_nodes(records);
+        mesh.desired();
+
+        let announcements = mesh.announcements().unwrap();
+        assert!(announcements.claims.contains_key(&ip("192.0.2.7")));
+        assert_eq!(
+            announcements.interfaces.get(&ip("192.0.2.7")),
+            expected.map(patterns).as_ref(),
+            "{services:?}"
+        );
+    }
 }
 
 #[test]
@@ -286,7 +338,8 @@ fn drained_and_excluded_nodes_come_last() {
 #[test]
 fn an_address_of_another_machine_is_a_problem() {
     let mut mesh = mesh_with_nodes([]);
-    mesh.set_address_conflicts([(ip("192.0.2.7"), [2, 0, 0, 0, 0, 0xaf])].into());
+    let conflict = AddressConflict::InUse([2, 0, 0, 0, 0, 0xaf]);
+    mesh.set_address_conflicts([(ip("192.0.2.7"), conflict)].into());
     let [problem @ Problem::AddressInUse { .. }] = &mesh.problems()[..] else {
         panic!("{:?}", mesh.problems())
     };

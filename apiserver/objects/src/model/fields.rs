@@ -51,6 +51,15 @@ impl FieldPath {
             message: message.into(),
         }
     }
+
+    /// Returns the error for a field whose value `text` is not a valid regular expression.
+    pub(crate) fn regex_error(&self, text: &str, error: &regex::Error) -> FieldError {
+        // A syntax error spans several lines, and only the last line states the reason.
+        let report = error.to_string();
+        let last_line = report.lines().last().unwrap_or_default();
+        let reason = last_line.trim_start_matches("error: ");
+        self.error(format!("invalid regular expression {text:?}: {reason}"))
+    }
 }
 
 impl fmt::Display for FieldPath {

@@ -90,7 +90,7 @@ impl Publication {
         match Announcers::of_external_ips(service, &self.objects) {
             Announcers::None => return,
             Announcers::All => {}
-            Announcers::Selected(selectors) => external.announcing_nodes = selectors,
+            Announcers::Selected(selected) => external.announcers = selected,
         }
         external.announced_external_ips = external_ips;
     }
@@ -123,8 +123,8 @@ impl Publication {
                 external.routed.insert(address);
                 continue;
             }
-            if let Announcers::Selected(selectors) = announcers {
-                external.announcing_nodes = selectors;
+            if let Announcers::Selected(selected) = announcers {
+                external.announcers = selected;
             }
             external.announced.insert(address);
         }

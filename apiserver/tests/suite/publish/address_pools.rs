@@ -311,7 +311,7 @@ fn l2_policy(spec: &Value) -> Value {
 #[test]
 fn policies_decide_which_nodes_announce_an_address() {
     let of_object = shop_pool("198.51.100.0/24");
-    let for_all = l2_policy(&json!({"interfaces": ["^eth[0-9]+"]}));
+    let for_all = l2_policy(&json!({}));
     let for_others = l2_policy(&json!({"serviceSelector": {"matchLabels": {"app": "other"}}}));
     let for_edge = l2_policy(&json!({"nodeSelector": {"matchLabels": {"role": "edge"}}}));
 
@@ -341,7 +341,7 @@ fn policies_decide_which_nodes_announce_an_address() {
             "{manifests:?}"
         );
         assert_eq!(
-            !external.announcing_nodes.is_empty(),
+            !external.announcers.is_empty(),
             has_selector,
             "{manifests:?}"
         );

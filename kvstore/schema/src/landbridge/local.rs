@@ -26,7 +26,9 @@ pub use bgp::{
 pub use client_key::ClientKey;
 pub use direct_peers::{Addresses, DirectPeer};
 pub use dns_pattern::{DnsPattern, InvalidDnsPattern};
-pub use external_access::{ExternalAccess, NodePortRange, TrafficPolicy};
+pub use external_access::{
+    ExternalAccess, InterfacePattern, L2Announcer, NodePortRange, TrafficPolicy,
+};
 pub use failover::{Failover, PassiveHealth, stopped_fault_key};
 pub use gateway::{
     Certificates, Gateway, GatewayLease, Listener, ListenerProtocol, NodeGateways, RoutingKey,

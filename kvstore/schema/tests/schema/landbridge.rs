@@ -202,7 +202,7 @@ fn external_access_is_in_the_service_json() {
             announced: ["203.0.113.9"].map(|text| text.parse().unwrap()).into(),
             routed: [].into(),
             announced_external_ips: [].into(),
-            announcing_nodes: [].into(),
+            announcers: [].into(),
             traffic: TrafficPolicy::Local,
             source_ranges: ["198.51.100.0/24".parse().unwrap()].into(),
             health_check_port: NonZeroU16::new(30_999),

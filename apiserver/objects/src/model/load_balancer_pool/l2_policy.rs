@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use landbridge_kvstore_schema::{ObjectName, Selector};
+use landbridge_kvstore_schema::{InterfacePattern, L2Announcer, ObjectName, Selector};
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -19,7 +19,7 @@ pub struct L2Policy {
     pub name: ObjectName,
     /// Selects services by their [labels and name](Service::labels_with_name).
     pub service_selector: Selector,
-    pub node_selector: Selector,
+    pub announcer: L2Announcer,
     pub has_load_balancer_ips: bool,
     pub has_external_ips: bool,
 }
@@ -29,8 +29,8 @@ pub struct L2Policy {
 pub enum Announcers {
     None,
     All,
-    /// The nodes that any of these selectors matches.
-    Selected(BTreeSet<Selector>),
+    /// The nodes and interfaces that any of these policies selects.
+    Selected(BTreeSet<L2Announcer>),
 }
 
 #[derive(Deserialize)]
@@ -42,9 +42,7 @@ struct Spec {
     load_balancer_ips: bool,
     #[serde(rename = "externalIPs", default)]
     external_ips: bool,
-    /// Nodes choose the interface by the address.
-    #[serde(rename = "interfaces")]
-    _interfaces: Option<Vec<String>>,
+    interfaces: Option<Vec<String>>,
 }
 
 impl L2Policy {
@@ -61,10 +59,14 @@ impl L2Policy {
 
         let services = spec.service_selector.unwrap_or_default();
         let nodes = spec.node_selector.unwrap_or_default();
+        let interfaces = spec.interfaces.unwrap_or_default();
         Ok(Self {
             name: object_name(&metadata)?,
             service_selector: services.read_for_objects(&path.field("serviceSelector"))?,
-            node_selector: nodes.read_for_objects(&path.field("nodeSelector"))?,
+            announcer: L2Announcer {
+                nodes: nodes.read_for_objects(&path.field("nodeSelector"))?,
+                interfaces: read_interfaces(&path.field("interfaces"), &interfaces)?,
+            },
             has_load_balancer_ips: spec.load_balancer_ips,
             has_external_ips: spec.external_ips,
         })
@@ -78,7 +80,7 @@ impl L2Policy {
     /// Returns why the policy cannot have any effect in a cluster with these `objects`.
     pub fn problem(&self, objects: &Objects) -> Option<&'static str> {
         let mut nodes = objects.nodes.values();
-        let has_node = nodes.any(|node| self.node_selector.selects_object(&node.labels));
+        let has_node = nodes.any(|node| self.announcer.nodes.selects_object(&node.labels));
         (!has_node).then_some(
             "its nodeSelector matches no node; label the nodes that should announce the addresses",
         )
@@ -100,7 +102,7 @@ impl Announcers {
         let policies =
             policies.filter(|policy| policy.has_load_balancer_ips && policy.selects(service));
 
-        match Self::selected_by(policies.map(|policy| &policy.node_selector)) {
+        match Self::selected_by(policies.map(|policy| &policy.announcer)) {
             Self::None if settings.contains(address) => Self::All,
             announcers => announcers,
         }
@@ -110,18 +112,28 @@ impl Announcers {
     pub fn of_external_ips(service: &Service, objects: &Objects) -> Self {
         let policies = objects.l2_policies.values();
         let policies = policies.filter(|policy| policy.has_external_ips && policy.selects(service));
-        Self::selected_by(policies.map(|policy| &policy.node_selector))
+        Self::selected_by(policies.map(|policy| &policy.announcer))
     }
 
-    fn selected_by<'a>(node_selectors: impl Iterator<Item = &'a Selector>) -> Self {
-        let selectors: BTreeSet<Selector> = node_selectors.cloned().collect();
+    fn selected_by<'a>(announcers: impl Iterator<Item = &'a L2Announcer>) -> Self {
+        let announcers: BTreeSet<L2Announcer> = announcers.cloned().collect();
 
-        if selectors.is_empty() {
+        if announcers.is_empty() {
             Self::None
-        } else if selectors.contains(&Selector::default()) {
+        } else if announcers.contains(&L2Announcer::default()) {
             Self::All
         } else {
-            Self::Selected(selectors)
+            Self::Selected(announcers)
         }
     }
+}
+
+fn read_interfaces(
+    path: &FieldPath,
+    texts: &[String],
+) -> Result<BTreeSet<InterfacePattern>, FieldError> {
+    let read = |(index, text): (usize, &String)| {
+        InterfacePattern::new(text).map_err(|error| path.index(index).regex_error(text, &error))
+    };
+    texts.iter().enumerate().map(read).collect()
 }

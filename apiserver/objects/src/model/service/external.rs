@@ -114,7 +114,7 @@ pub(super) fn external(
         announced: BTreeSet::new(),
         routed: BTreeSet::new(),
         announced_external_ips: BTreeSet::new(),
-        announcing_nodes: BTreeSet::new(),
+        announcers: BTreeSet::new(),
         routable: None,
         traffic,
         source_ranges: source_ranges(object, spec, service_type)?,

@@ -7,6 +7,7 @@ use std::num::NonZeroU16;
 use std::ops::RangeInclusive;
 use std::str::FromStr;
 
+use regex::bytes::{Regex, RegexBuilder};
 use serde::{Deserialize, Serialize};
 
 use crate::landbridge::is_default;
@@ -90,10 +91,10 @@ pub struct ExternalAccess {
     /// give the service no claim on the address.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub announced_external_ips: BTreeSet<IpAddr>,
-    /// Only a node whose labels match one of these selectors announces addresses with ARP and NDP.
-    /// An empty set allows all nodes.
+    /// Which nodes announce addresses with ARP and NDP, and on which interfaces. An empty set allows
+    /// all nodes and all of their uplinks.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    pub announcing_nodes: BTreeSet<Selector>,
+    pub announcers: BTreeSet<L2Announcer>,
     /// The service's addresses that nodes may announce with BGP. It is `None` in a cluster without
     /// BGP, and for a service without such addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -121,6 +122,50 @@ impl ExternalAccess {
     /// Returns the addresses that the cluster's own pools have given to the service.
     pub fn pool_addresses(&self) -> impl Iterator<Item = IpAddr> {
         self.announced.union(&self.routed).copied()
+    }
+}
+
+/// The nodes and interfaces that one `CiliumL2AnnouncementPolicy` selects. The default selects all.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct L2Announcer {
+    /// Selects nodes by their labels.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub nodes: Selector,
+    /// An uplink is used if any of these patterns matches its name. An empty set allows all uplinks.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub interfaces: BTreeSet<InterfacePattern>,
+}
+
+/// A regular expression for the names of network interfaces. As in Cilium, it may match any part of a name.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct InterfacePattern(String);
+
+impl InterfacePattern {
+    /// The limit for the size of a compiled pattern.
+    const MAX_BYTES: usize = 64 << 10;
+
+    /// # Errors
+    /// If `text` is not in the syntax of RE2, or needs more than 64 KiB when compiled.
+    pub fn new(text: &str) -> Result<Self, regex::Error> {
+        let pattern = Self(text.to_owned());
+        pattern.compile()?;
+        Ok(pattern)
+    }
+
+    /// Whether the pattern matches `name`. It is compiled for each call. An invalid pattern from a
+    /// record matches nothing.
+    pub fn matches(&self, name: &str) -> bool {
+        self.compile()
+            .is_ok_and(|regex| regex.is_match(name.as_bytes()))
+    }
+
+    fn compile(&self) -> Result<Regex, regex::Error> {
+        RegexBuilder::new(&self.0)
+            .unicode(false)
+            .size_limit(Self::MAX_BYTES)
+            .build()
     }
 }
 

@@ -119,18 +119,8 @@ fn non_empty(text: String) -> Option<String> {
 
 /// Validates a regular expression of an HTTP rule. Returns `None` if the expression is empty.
 fn read_regex(path: &FieldPath, text: String) -> Result<Option<String>, FieldError> {
-    let Err(error) = HttpRule::check(&text) else {
-        return Ok(non_empty(text));
-    };
-
-    // A regex syntax error spans several lines, and only the last line states the reason.
-    let report = error.to_string();
-    let reason = report
-        .lines()
-        .last()
-        .unwrap_or_default()
-        .trim_start_matches("error: ");
-    Err(path.error(format!("invalid regular expression {text:?}: {reason}")))
+    HttpRule::check(&text).map_err(|error| path.regex_error(&text, &error))?;
+    Ok(non_empty(text))
 }
 
 impl Http {
