@@ -12,7 +12,9 @@ use netgauze_parse_utils::reader::SliceReader;
 use netgauze_parse_utils::traits::ParseFromWithOneInput as _;
 
 use crate::bfd::{BfdSession, PACKET_LEN};
-use crate::{Families, LocalEnd, Restart, Route, RouteOrigin, Routes, Session, SessionSettings};
+use crate::{
+    Families, LocalEnd, Preference, Restart, Route, RouteOrigin, Routes, Session, SessionSettings,
+};
 
 pub(crate) const LOCAL_END: LocalEnd = LocalEnd {
     ipv4: Some(Ipv4Addr::new(192, 0, 2, 11)),
@@ -39,7 +41,7 @@ pub(crate) fn settings() -> SessionSettings {
 pub(crate) fn plain_routes(prefixes: impl IntoIterator<Item = IpPrefix>) -> Routes {
     let route = Route {
         attributes: RouteAttributes::default(),
-        is_last_resort: false,
+        preference: Preference::Normal,
         origin: RouteOrigin::PodCidr,
     };
     let routes = prefixes.into_iter().map(|prefix| (prefix, route.clone()));

@@ -16,6 +16,7 @@ mod plan;
 mod session;
 
 pub use plan::{
-    BgpPlan, Families, PeerId, PlannedSession, Route, RouteOrigin, Routes, SessionSettings,
+    BgpPlan, Families, PeerId, PlannedSession, Preference, Route, RouteOrigin, Routes,
+    SessionSettings,
 };
 pub use session::{LocalEnd, Negotiated, Restart, Session, SessionError};

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_kvstore_schema::{
-    BgpTransport, IpPrefix, NamespacedName, RouteAttributes, RouterAddress,
+    BgpTransport, Community, IpPrefix, NamespacedName, RouteAttributes, RouterAddress,
 };
 use serde::{Deserialize, Serialize};
 
@@ -96,10 +96,30 @@ pub type Routes = BTreeMap<IpPrefix, Route>;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Route {
     pub attributes: RouteAttributes,
-    /// Whether routers should use this node only if no other node announces the route.
-    pub is_last_resort: bool,
+    pub preference: Preference,
     /// What the route is for. It is not sent to the router.
     pub origin: RouteOrigin,
+}
+
+/// How a route compares with the routes of other nodes. Routers use only the nodes with the best
+/// preference. Later variants are better.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Preference {
+    /// The node is about to stop serving the address.
+    LastResort,
+    /// The node serves the address well, but other nodes should get the traffic.
+    Fallback,
+    Normal,
+}
+
+impl Preference {
+    /// Returns the community that routes with this preference get (RFC 8326).
+    pub const fn community(self) -> Option<Community> {
+        match self {
+            Self::LastResort => Some(Community::GRACEFUL_SHUTDOWN),
+            Self::Fallback | Self::Normal => None,
+        }
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -2,6 +2,7 @@
 
 use landbridge_api::bgp::bgp_server::Bgp;
 use landbridge_api::bgp::{ListRoutesRequest, ListRoutesResponse, Route};
+use landbridge_bgp::Preference;
 use landbridge_daemon::latest;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
@@ -20,16 +21,17 @@ impl Bgp for BgpService {
 
         let routes = status.announced_routes().map(|announced| {
             let attributes = &announced.route.attributes;
+            let preference = announced.route.preference;
+            let mut communities = attributes.communities.clone();
+            communities.extend(preference.community());
+
             Route {
                 router: announced.router,
                 prefix: announced.prefix.to_string(),
                 origin: announced.route.origin.to_string(),
-                is_last_resort: announced.route.is_last_resort,
-                communities: attributes
-                    .communities
-                    .iter()
-                    .map(ToString::to_string)
-                    .collect(),
+                is_last_resort: preference == Preference::LastResort,
+                is_fallback: preference == Preference::Fallback,
+                communities: communities.iter().map(ToString::to_string).collect(),
                 local_preference: attributes.local_preference,
             }
         });

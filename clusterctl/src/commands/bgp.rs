@@ -95,6 +95,7 @@ fn listing(routes: &[Route]) -> anyhow::Result<Listing> {
     for route in routes {
         let preference = match route.local_preference {
             _ if route.is_last_resort => "last resort".to_owned(),
+            _ if route.is_fallback => "fallback".to_owned(),
             Some(preference) => preference.to_string(),
             None => "normal".to_owned(),
         };

@@ -9,6 +9,7 @@ use netgauze_iana::address_family::AddressType;
 use proptest::prelude::*;
 
 use super::*;
+use crate::Preference::{Fallback, LastResort, Normal};
 use crate::fuzz::{LOCAL_END, plain_routes, settings, take_messages};
 
 const ROUTER_ASN: u16 = 65_000;
@@ -261,19 +262,21 @@ fn the_open_message_says_whether_the_datapath_has_kept_forwarding() {
 }
 
 #[test]
-fn a_last_resort_route_loses_against_other_nodes_on_ebgp_and_ibgp() {
+fn a_route_with_a_lower_preference_loses_against_other_nodes_on_ebgp_and_ibgp() {
     let community = Community::Standard(7);
     let cases = [
-        (ROUTER_ASN, false, 1, None),
-        (ROUTER_ASN, true, 4, None),
-        (64_512, false, 0, Some(150)),
-        (64_512, true, 0, Some(0)),
+        (ROUTER_ASN, Normal, 1, None),
+        (ROUTER_ASN, Fallback, 4, None),
+        (ROUTER_ASN, LastResort, 7, None),
+        (64_512, Normal, 0, Some(150)),
+        (64_512, Fallback, 0, Some(1)),
+        (64_512, LastResort, 0, Some(0)),
     ];
 
-    for (router_asn, is_last_resort, path_len, local_preference) in cases {
+    for (router_asn, preference, path_len, local_preference) in cases {
         let mut routes = two_routes();
         for route in routes.values_mut() {
-            route.is_last_resort = is_last_resort;
+            route.preference = preference;
             route.attributes.communities.insert(community);
             route.attributes.local_preference = Some(150);
         }
@@ -287,7 +290,7 @@ fn a_last_resort_route_loses_against_other_nodes_on_ebgp_and_ibgp() {
             assert!(route.communities.contains(&community));
             assert_eq!(
                 route.communities.contains(&Community::GRACEFUL_SHUTDOWN),
-                is_last_resort
+                preference == LastResort
             );
         }
     }
@@ -301,7 +304,7 @@ fn one_change_among_5000_services_is_one_update() {
     assert_eq!(router.table.len(), 10_000);
 
     let [changed, removed] = numbered_prefixes(17);
-    routes.get_mut(&changed).unwrap().is_last_resort = true;
+    routes.get_mut(&changed).unwrap().preference = LastResort;
     router.session.set_routes(Arc::new(routes.clone()));
     assert_eq!(router.read().len(), 1);
 
@@ -323,7 +326,7 @@ fn the_most_communities_fit_beside_the_most_prefixes() {
     let mut routes = plain_routes((0..1000).flat_map(numbered_prefixes));
     for route in routes.values_mut() {
         route.attributes = attributes.clone();
-        route.is_last_resort = true;
+        route.preference = LastResort;
     }
 
     let mut router = Router::connect(&RouterOpen::of_asn(ROUTER_ASN), routes);
@@ -502,13 +505,14 @@ fn a_notification_is_explained_and_not_answered() {
 }
 
 fn any_routes() -> impl Strategy<Value = Routes> {
-    let route = (0..2_usize, 0..6_u16, any::<bool>());
+    let preferences = prop::sample::select(vec![Normal, Fallback, LastResort]);
+    let route = (0..2_usize, 0..6_u16, preferences);
     prop::collection::vec(route, 0..12).prop_map(|choices| {
         let mut routes = Routes::new();
-        for (family, number, is_last_resort) in choices {
+        for (family, number, preference) in choices {
             let prefix = numbered_prefixes(number)[family];
             routes.extend(plain_routes([prefix]));
-            routes.get_mut(&prefix).unwrap().is_last_resort = is_last_resort;
+            routes.get_mut(&prefix).unwrap().preference = preference;
         }
         routes
     })
@@ -530,7 +534,7 @@ proptest! {
         let (wanted, _) = changes.last().unwrap();
         prop_assert!(router.table.keys().eq(wanted.keys()));
         for (prefix, route) in wanted {
-            prop_assert_eq!(router.table[prefix].as_path.len() > 1, route.is_last_resort);
+            prop_assert_eq!(router.table[prefix].as_path.len() > 1, route.preference != Normal);
         }
     }
 }

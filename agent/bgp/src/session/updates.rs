@@ -15,7 +15,7 @@ use netgauze_bgp_pkt::update::BgpUpdateMessage;
 
 use super::framing::{MAX_MESSAGE_LEN, encode};
 use super::{LocalEnd, Negotiated};
-use crate::plan::{Families, Route, Routes};
+use crate::plan::{Families, Preference, Route, Routes};
 
 /// The room in a message for its prefixes. The header and the attributes get the other half.
 const MAX_PREFIX_BYTES: usize = MAX_MESSAGE_LEN / 2;
@@ -23,22 +23,38 @@ const IPV4_PREFIXES_PER_MESSAGE: usize = MAX_PREFIX_BYTES / (1 + 4);
 const IPV6_PREFIXES_PER_MESSAGE: usize = MAX_PREFIX_BYTES / (1 + 16);
 
 const DEFAULT_LOCAL_PREFERENCE: u32 = 100;
-/// How often the node's AS number appears in the path of a last-resort route. BIRD ignores the
-/// graceful shutdown community, but all routers prefer a shorter path.
-const LAST_RESORT_PATH_LEN: usize = 4;
 
 /// The parts of a [`Route`] that the router gets. Routes that agree in them share a message.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Path<'a> {
     attributes: &'a RouteAttributes,
-    is_last_resort: bool,
+    preference: Preference,
 }
 
 impl<'a> Path<'a> {
     const fn of(route: &'a Route) -> Self {
         Self {
             attributes: &route.attributes,
-            is_last_resort: route.is_last_resort,
+            preference: route.preference,
+        }
+    }
+
+    /// How often the node's AS number appears in the path with eBGP. BIRD ignores the graceful
+    /// shutdown community, but all routers prefer a shorter path.
+    const fn external_len(self) -> usize {
+        match self.preference {
+            Preference::Normal => 1,
+            Preference::Fallback => 4,
+            Preference::LastResort => 7,
+        }
+    }
+
+    fn local_preference(self) -> u32 {
+        let configured = self.attributes.local_preference;
+        match self.preference {
+            Preference::Normal => configured.unwrap_or(DEFAULT_LOCAL_PREFERENCE),
+            Preference::Fallback => 1,
+            Preference::LastResort => 0,
         }
     }
 }
@@ -166,26 +182,14 @@ impl UpdateWriter<'_> {
     /// Returns the attributes that routes of both families have, sorted by type.
     fn attributes(&self, path: Path<'_>) -> Vec<PathAttribute> {
         let is_internal = self.negotiated.router_asn == self.local_asn;
-        let path_len = if is_internal {
-            0
-        } else if path.is_last_resort {
-            LAST_RESORT_PATH_LEN
-        } else {
-            1
-        };
+        let path_len = if is_internal { 0 } else { path.external_len() };
         let mut attributes = vec![
             well_known(PathAttributeValue::Origin(Origin::IGP)),
             well_known(PathAttributeValue::AsPath(self.as_path(path_len))),
         ];
 
         if is_internal {
-            let preference = if path.is_last_resort {
-                0
-            } else {
-                let configured = path.attributes.local_preference;
-                configured.unwrap_or(DEFAULT_LOCAL_PREFERENCE)
-            };
-            let preference = LocalPreference::new(preference);
+            let preference = LocalPreference::new(path.local_preference());
             attributes.push(well_known(PathAttributeValue::LocalPreference(preference)));
         }
 
@@ -212,8 +216,10 @@ impl UpdateWriter<'_> {
 fn community_attributes(path: Path<'_>) -> Vec<PathAttribute> {
     let configured = path.attributes.communities.iter().copied();
     let mut communities: Vec<_> = configured.take(RouteAttributes::MAX_COMMUNITIES).collect();
-    if path.is_last_resort && !communities.contains(&Community::GRACEFUL_SHUTDOWN) {
-        communities.push(Community::GRACEFUL_SHUTDOWN);
+    if let Some(community) = path.preference.community()
+        && !communities.contains(&community)
+    {
+        communities.push(community);
     }
 
     let mut standard = Vec::new();

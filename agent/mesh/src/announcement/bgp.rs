@@ -6,10 +6,11 @@
 //! | an address of a service | always, because every node can forward to every backend |
 //! | the same, with the traffic policy `Local`, or of a Gateway | while the node has a backend |
 //!
-//! A service's route is only a last resort if the node is drained, cordoned, shutting down or excluded
-//! from load balancers, or has only terminating backends.
-//! It is not withdrawn, so that it works if no other node is left.
+//! A service's route is only a last resort if the node is drained, cordoned or shutting down, or has
+//! only terminating backends. It is not withdrawn, so that it works if no other node is left.
 //! The same holds for a shared address if the node cannot serve all of its services.
+//!
+//! A node that is excluded from load balancers is a fallback: it gets the traffic before a drained node does.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +19,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_bgp::{
-    BgpPlan, Families, PeerId, PlannedSession, Route, RouteOrigin, Routes, SessionSettings,
+    BgpPlan, Families, PeerId, PlannedSession, Preference, Route, RouteOrigin, Routes,
+    SessionSettings,
 };
 use landbridge_kvstore_schema::{
     AdvertisedAddresses, BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig, BgpInstance,
@@ -54,15 +56,8 @@ pub(crate) struct Speaker<'a> {
 pub(crate) struct ServedService<'a> {
     name: &'a NamespacedName,
     routable: &'a RoutableService,
-    fitness: Fitness,
-}
-
-/// How well a node is suited to get the traffic of an address. Later variants are better.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-enum Fitness {
-    Unable,
-    LastResort,
-    Good,
+    /// `None` if the node cannot serve the service.
+    preference: Option<Preference>,
 }
 
 impl BgpConfig {
@@ -290,38 +285,43 @@ impl Speaker<'_> {
 
     /// Returns the routes that one entry of an advertisement asks this node to announce.
     fn routes_of(&self, entry: &BgpAdvertisementEntry) -> Vec<(IpPrefix, Route)> {
-        let route = |origin, is_last_resort| Route {
+        let route = |origin, preference| Route {
             attributes: entry.attributes.clone(),
-            is_last_resort,
+            preference,
             origin,
         };
 
         if entry.addresses == AdvertisedAddresses::PodCidrs {
             let cidrs = self.pod_cidrs.iter();
             return cidrs
-                .map(|cidr| (*cidr, route(RouteOrigin::PodCidr, false)))
+                .map(|cidr| (*cidr, route(RouteOrigin::PodCidr, Preference::Normal)))
                 .collect();
         }
 
-        let last_resorts = self.poorly_served_addresses();
+        let preferences = self.preferences_by_address();
         let mut routes = Vec::new();
         for service in &self.services {
             for address in service.selected_by(&entry.addresses).into_iter().flatten() {
                 let origin = RouteOrigin::Service(service.name.clone());
-                let route = route(origin, last_resorts.contains(address));
+                let route = route(origin, preferences[address]);
                 routes.push((IpPrefix::host(*address), route));
             }
         }
         routes
     }
 
-    /// Returns the addresses of all services that other nodes may serve better.
-    fn poorly_served_addresses(&self) -> BTreeSet<IpAddr> {
-        self.services
-            .iter()
-            .filter(|service| service.fitness != Fitness::Good)
-            .flat_map(|service| service.routable.addresses())
-            .collect()
+    /// Returns the worst preference among the services of each address.
+    fn preferences_by_address(&self) -> BTreeMap<IpAddr, Preference> {
+        let mut preferences = BTreeMap::new();
+        for service in &self.services {
+            let preference = service.preference.unwrap_or(Preference::LastResort);
+
+            for address in service.routable.addresses() {
+                let worst = preferences.entry(address).or_insert(preference);
+                *worst = preference.min(*worst);
+            }
+        }
+        preferences
     }
 }
 
@@ -337,8 +337,7 @@ impl ServedService<'_> {
             AdvertisedAddresses::ExternalIps(selector) => (selector, &routable.external_ips),
         };
 
-        let is_announced =
-            self.fitness != Fitness::Unable && selector.selects_object(&routable.labels);
+        let is_announced = self.preference.is_some() && selector.selects_object(&routable.labels);
         is_announced.then_some(addresses)
     }
 }
@@ -354,7 +353,7 @@ impl Services<'_> {
         gateways: &Gateways<'_>,
         without_room: &BTreeSet<&NamespacedName>,
     ) -> Vec<ServedService<'a>> {
-        let is_excluded = is_leaving || self.is_excluded_from_load_balancers(node);
+        let is_excluded = self.is_excluded_from_load_balancers(node);
 
         let mut served = Vec::new();
         for (name, service) in services {
@@ -364,33 +363,35 @@ impl Services<'_> {
 
             let is_missing =
                 without_room.contains(name) || gateways.lacks_own_backend(name, service);
-            let best_fitness = if is_missing {
-                Fitness::Unable
-            } else if is_excluded || self.is_drained_for(name, node) {
-                Fitness::LastResort
+            let best_preference = if is_missing {
+                None
+            } else if is_leaving || self.is_drained_for(name, node) {
+                Some(Preference::LastResort)
+            } else if is_excluded {
+                Some(Preference::Fallback)
             } else {
-                Fitness::Good
+                Some(Preference::Normal)
             };
 
             served.push(ServedService {
                 name,
                 routable,
-                fitness: best_fitness.min(self.fitness_of_backends(node, service)),
+                preference: best_preference.min(self.preference_by_backends(node, service)),
             });
         }
         served
     }
 
-    fn fitness_of_backends(&self, node: &NodeRef, service: &LocalService) -> Fitness {
+    fn preference_by_backends(&self, node: &NodeRef, service: &LocalService) -> Option<Preference> {
         if service.external.traffic == TrafficPolicy::Cluster {
-            return Fitness::Good;
+            return Some(Preference::Normal);
         }
 
         let has_ready_backend = self.backend_nodes(service).get(node).copied();
         match has_ready_backend {
-            Some(true) => Fitness::Good,
-            Some(false) => Fitness::LastResort,
-            None => Fitness::Unable,
+            Some(true) => Some(Preference::Normal),
+            Some(false) => Some(Preference::LastResort),
+            None => None,
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use landbridge_bgp::BgpPlan;
+use landbridge_bgp::{BgpPlan, Preference};
 use landbridge_kvstore_schema::{
     AdvertisedAddresses, BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig, BgpInstance,
     BgpInstanceOverride, BgpNodeOverride, BgpPeer, BgpPeerConfig, BgpRecordKind, Community, Drains,
@@ -10,6 +10,7 @@ use landbridge_kvstore_schema::{
     LocalService, Protocol, Ramp, RoutableService, RouteAttributes, Selector, TrafficPolicy,
 };
 
+use super::announced_addresses::labelled_node;
 use super::fixture::*;
 use crate::{MapContents, Mesh, PassScope};
 
@@ -141,14 +142,18 @@ fn plan(records: impl IntoIterator<Item = Record>) -> BgpPlan {
     mesh.bgp_plan().unwrap()
 }
 
-/// Returns the prefixes of all sessions. A last resort has a question mark.
+/// Returns the prefixes of all sessions. A fallback has a tilde, and a last resort a question mark.
 fn prefixes(plan: &BgpPlan) -> Vec<String> {
     let routes = plan
         .sessions
         .values()
         .flat_map(|session| session.routes.iter());
     routes
-        .map(|(prefix, route)| format!("{prefix}{}", if route.is_last_resort { "?" } else { "" }))
+        .map(|(prefix, route)| match route.preference {
+            Preference::Normal => prefix.to_string(),
+            Preference::Fallback => format!("{prefix}~"),
+            Preference::LastResort => format!("{prefix}?"),
+        })
         .collect()
 }
 
@@ -163,8 +168,21 @@ fn a_service_is_announced_as_well_as_this_node_can_serve_it() {
         ..ready.clone()
     };
     let last_resort = "192.0.2.7/32?";
+    let exclusion = (
+        "node.kubernetes.io/exclude-from-external-load-balancers",
+        "",
+    );
+    let excluded = || labelled_node("a1", &[exclusion]);
     let cases = [
         (vec![service("public", Cluster, None)], Some(SERVICE)),
+        (
+            vec![service("public", Cluster, None), excluded()],
+            Some("192.0.2.7/32~"),
+        ),
+        (
+            vec![service("public", Cluster, None), excluded(), drain_of("a1")],
+            Some(last_resort),
+        ),
         (vec![service("private", Cluster, None)], None),
         (
             vec![service("public", Cluster, None), drain_of("a1")],
