@@ -119,13 +119,14 @@ impl Publication {
                 announcers => announcers,
             };
 
-            if announcers == Announcers::None {
-                external.routed.insert(address);
-                continue;
-            }
-            if let Announcers::Selected(selected) = announcers {
-                external.announcers = selected;
-            }
+            external.announcers = match announcers {
+                Announcers::None => {
+                    external.routed.insert(address);
+                    continue;
+                }
+                Announcers::All => BTreeSet::new(),
+                Announcers::Selected(selected) => selected,
+            };
             external.announced.insert(address);
         }
     }

@@ -382,6 +382,20 @@ fn external_ips_are_announced_only_within_the_administrators_ranges() {
     }
 }
 
+#[test]
+fn a_policy_for_external_ips_does_not_limit_the_pool_address() {
+    let mut cluster = Cluster::new();
+    cluster.facts.external_ips.cidrs = ["198.51.100.0/24".parse().unwrap()].into();
+    let policy = l2_policy(&json!({"externalIPs": true, "interfaces": ["eth1"]}));
+    let policy = with(policy, "loadBalancerIPs", false);
+    let service = with(service("shop", "web"), "externalIPs", ["198.51.100.7"]);
+
+    let (record, _) = cluster.publish(&declare(&[policy, service]));
+
+    assert_eq!(record.external.l2_addresses().count(), 2);
+    assert_eq!(record.external.announcers, [].into());
+}
+
 /// Returns a service with the sharing key `mail`, which accepts the namespaces in the list `accepted`.
 fn sharing(namespace: &str, name: &str, port: u16, accepted: &str) -> Value {
     let mut service = with(service(namespace, name), "ports", json!([{"port": port}]));
