@@ -183,7 +183,8 @@ fn read_bfd_interval(metadata: &ObjectMeta) -> Result<Option<u32>, FieldError> {
     };
 
     let range = BgpPeerConfig::BFD_INTERVALS_MS;
-    match text.strip_suffix("ms").map(str::parse) {
+    let interval = humantime::parse_duration(text).ok();
+    match interval.map(|interval| u32::try_from(interval.as_millis())) {
         Some(Ok(millis)) if range.contains(&millis) => Ok(Some(millis)),
         _ => Err(
             FieldPath::of(&["metadata", "annotations", BFD]).error(format!(
