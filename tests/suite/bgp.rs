@@ -2,19 +2,17 @@
 //! connected, is the external client.
 
 mod clients;
-mod router;
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 
-use landbridge_demo::Mesh;
+use landbridge_demo::{Mesh, Router};
 use landbridge_lab::requirement::{Requirement, met};
 use landbridge_lab::{Flags, Host, LabName, Programs, wait_until};
 use rustix::process::Signal;
 use serde_json::json;
 
 use self::clients::{BACKEND_PORT, NewConnections, OpenConnection, start_backend};
-use self::router::{Router, from_guide};
 use crate::scene::Scene;
 
 const NODES: [&str; 3] = ["a1", "a2", "a3"];
@@ -23,10 +21,25 @@ const SERVICE: [&str; 2] = ["172.30.1.210:80", "[fd30:1::d2]:80"];
 const PASSWORD: &str = "change-me";
 const WHY: &str = "why 203.0.113.9 a/shop/site:80";
 
+const GUIDE: &str = include_str!("../../docs/bgp.md");
+
 type BgpScene = Scene<Router>;
 
 fn targets() -> [SocketAddr; 2] {
     SERVICE.map(|text| text.parse().unwrap())
+}
+
+/// Returns the guide's code block that starts with `first_line`, with the lab's addresses.
+fn from_guide(first_line: &str) -> String {
+    let start = GUIDE.find(first_line).unwrap();
+    let (block, _) = GUIDE[start..].split_once("```").unwrap();
+
+    block
+        .replace("192.0.2.1\n", "172.30.1.254\n")
+        .replace("192.0.2.1;", "172.30.1.254;")
+        .replace("192.0.2.0/24", "172.30.1.0/24")
+        .replace("2001:db8::1\n", "fd30:1::fe\n")
+        .replace("2001:db8::/64", "fd30:1::/64")
 }
 
 impl BgpScene {
@@ -34,7 +47,7 @@ impl BgpScene {
     fn start(
         stem: &str,
         apiserver_flags: &[&str],
-        start_router: impl FnOnce(&Host) -> Router,
+        start_router: impl FnOnce(&Host) -> anyhow::Result<Router>,
     ) -> Option<Self> {
         if !met(&[
             Requirement::Namespaces,
@@ -57,7 +70,7 @@ impl BgpScene {
             start_backend(pod.host(), node);
         }
         let scene = Self {
-            fixture: start_router(&mesh.lab.host("wan").unwrap()),
+            fixture: start_router(&mesh.lab.host("wan").unwrap()).unwrap(),
             mesh,
         };
         scene.apply_password(PASSWORD);
@@ -114,7 +127,8 @@ impl BgpScene {
             let address_of = |node: &&str| self.host(node).addresses().unwrap()[family];
             let expected: BTreeSet<IpAddr> = nodes.iter().map(address_of).collect();
             self.fixture
-                .expect_next_hops(&target.ip().to_string(), &expected);
+                .wait_for_next_hops(&target.ip().to_string(), &expected)
+                .unwrap();
         }
     }
 
@@ -232,7 +246,8 @@ fn a_router_keeps_the_routes_while_an_agent_restarts() {
     let second_node = [scene.host("a2").address().unwrap()];
     scene
         .fixture
-        .expect_next_hops("10.1.2.0/24", &second_node.into());
+        .wait_for_next_hops("10.1.2.0/24", &second_node.into())
+        .unwrap();
     scene.expect("status a", "a a1,a2,a3 172.30.1.254 65000 established - 2");
     scene.expect(
         "bgp routes a/a1",
@@ -437,6 +452,101 @@ mod full {
         // The restart time is longer than this waits, so the nodes have to end the sessions.
         scene.mesh.a.delete("bgp.yaml").unwrap();
         scene.expect_routes_to(&[]);
+    }
+
+    /// Returns a load balancer service whose IPv4 address follows from its number.
+    fn numbered_service(number: u16) -> String {
+        let service = json!({
+            "apiVersion": "v1",
+            "kind": "Service",
+            "metadata": {
+                "name": format!("site-{number}"),
+                "namespace": format!("tenant-{}", number / 100),
+                "labels": {"pool": "many"},
+                "annotations": {"lbipam.cilium.io/ips": numbered_address(number)},
+            },
+            "spec": {
+                "type": "LoadBalancer",
+                "allocateLoadBalancerNodePorts": false,
+                "ports": [{"port": 80}],
+            },
+        });
+        service.to_string()
+    }
+
+    fn numbered_address(number: u16) -> String {
+        let [high, low] = number.to_be_bytes();
+        format!("100.90.{high}.{low}")
+    }
+
+    #[test]
+    fn one_change_among_5000_services_costs_each_node_one_update() {
+        const SERVICES: u16 = 5000;
+
+        let flags = [
+            "--bgp-local-asn=64512",
+            "--bgp-peer=gateway=65000,gateway6=65000",
+            "--bgp-hold-time=180",
+            "--bgp-password-secret=bgp-password",
+        ];
+        let config = from_guide("# bird.conf").replace("bfd on;", "debug { packets };");
+        let Some(scene) = BgpScene::start("many", &flags, |wan| Router::start_bird(wan, &config))
+        else {
+            return;
+        };
+
+        let pool = json!({
+            "apiVersion": "cilium.io/v2",
+            "kind": "CiliumLoadBalancerIPPool",
+            "metadata": {"name": "many"},
+            "spec": {
+                "blocks": [{"cidr": "100.90.0.0/16"}],
+                "serviceSelector": {"matchLabels": {"pool": "many"}},
+            },
+        });
+        let services = (1..=SERVICES).map(numbered_service);
+        let manifests: Vec<_> = services.chain([pool.to_string()]).collect();
+        scene
+            .mesh
+            .a
+            .apply("many.yaml", &manifests.join("\n---\n"))
+            .unwrap();
+
+        scene.expect_routes_to(&NODES);
+        wait_until("all routes of all nodes", || {
+            let routes = scene.shell("wan", "ip route show root 100.90.0.0/16");
+            let next_hops = routes.matches("via").count();
+            let is_complete = next_hops == NODES.len() * usize::from(SERVICES);
+            is_complete
+                .then_some(())
+                .ok_or(format!("there are {next_hops} next hops"))
+        });
+
+        let count_updates = || scene.fixture.log().matches("Got UPDATE").count();
+        let earlier_updates = count_updates();
+        let node_ips = NODES.map(|node| scene.host(node).address().unwrap());
+
+        // An UPDATE that comes too late for its own change counts for the next one.
+        for (changes, number) in [(2, SERVICES + 1), (4, SERVICES + 2)] {
+            let address = numbered_address(number);
+
+            scene
+                .mesh
+                .a
+                .apply("one.yaml", &numbered_service(number))
+                .unwrap();
+            scene
+                .fixture
+                .wait_for_next_hops(&address, &node_ips.into())
+                .unwrap();
+            scene.mesh.a.delete("one.yaml").unwrap();
+            scene
+                .fixture
+                .wait_for_next_hops(&address, &BTreeSet::new())
+                .unwrap();
+
+            assert_eq!(count_updates() - earlier_updates, changes * NODES.len());
+        }
     }
 
     #[test]

@@ -19,6 +19,7 @@ pub mod names;
 mod outage;
 mod playground;
 mod requests;
+mod router;
 mod serve;
 mod sites;
 mod tour;
@@ -38,6 +39,7 @@ pub use crate::map::Map;
 pub use crate::mesh::{Load, Mesh, WEB_PORT};
 pub use crate::outage::Outage;
 pub use crate::requests::{Answer, Request, Requests};
+pub use crate::router::Router;
 pub use crate::sites::{Site, Sites, forwarded_bytes};
 pub use crate::vpn::{VpnKind, move_node_to_vpn};
 
