@@ -26,6 +26,17 @@ const DEAD_CLUSTER: [&str; 7] = [
     "LandbridgePeerNotSynced",
 ];
 
+const BGP_SESSION: &str = "
+apiVersion: cilium.io/v2
+kind: CiliumBGPClusterConfig
+metadata: {name: all}
+spec:
+  bgpInstances:
+    - name: main
+      localASN: 64512
+      peers: [{name: router, peerASN: 65000, peerAddress: 172.30.1.254}]
+";
+
 /// Lets clients in cluster a use the web servers of cluster b, while these are healthy.
 fn prefer_cluster_b(mesh: &Mesh) {
     let web = fs::read_to_string(folder("deploy/demo/a/web.yaml")).unwrap();
@@ -316,6 +327,12 @@ mod full {
             } else {
                 Err(format!("{firing:?}"))
             }
+        });
+
+        // The lab's router does not speak BGP.
+        mesh.a.apply("bgp.yaml", BGP_SESSION).unwrap();
+        wait_until("an alert about the BGP sessions", || {
+            prometheus.firing().contains("LandbridgeBgpSessionDown")
         });
 
         // For the metrics of drains and of open connections.
