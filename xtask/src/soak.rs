@@ -78,6 +78,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
 
     let suite = args.rest.first().and_then(|first| first.to_str());
     let extras: &[Extra] = match suite {
+        Some("matrix") => &[Extra::Routers],
         Some("kubernetes") => &setup::KUBERNETES_TESTS,
         Some("mcs") => &[Extra::Kubernetes, Extra::Programs(&setup::MCS_TESTS)],
         Some("gateway") => &[Extra::Kubernetes, Extra::Programs(&setup::GATEWAY_TESTS)],
@@ -89,7 +90,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
         Some("any-network" | "release") => &[Extra::Kubernetes],
         _ => &[],
     };
-    let is_named_suite = suite == Some("matrix") || !extras.is_empty();
+    let is_named_suite = !extras.is_empty();
     if is_named_suite {
         setup::install(extras)?;
         cargo::build_programs(&[&cargo::PROGRAMS[..], &["landbridge-soak"]].concat())?;

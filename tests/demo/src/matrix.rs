@@ -22,6 +22,7 @@
 
 mod admin_policy;
 mod agreement;
+mod announcements;
 mod borders;
 mod clients;
 mod document;
@@ -138,10 +139,14 @@ impl Matrix {
 
         // A lab with other settings is removed before the new lab starts.
         let setup = fault.setup();
-        let reusable_scene = self.scene.take().filter(|scene| scene.setup == setup);
+        let has_router = fault.moves_routes() || clients.iter().any(|client| client.is_announced());
+        let is_reusable =
+            |scene: &Scene| scene.setup == setup && scene.router.is_some() == has_router;
+        let reusable_scene = self.scene.take().filter(is_reusable);
         let mut scene = match reusable_scene {
             Some(scene) => scene,
-            None => Scene::start(&self.settings, setup).context("cannot start the clusters")?,
+            None => Scene::start(&self.settings, setup, has_router)
+                .context("cannot start the clusters")?,
         };
         let outcome = self.observe(&mut scene, fault, &clients);
         if let Some(folder) = &self.settings.logs {
@@ -223,7 +228,8 @@ fn judge_cells(
     let judge = |record: &traffic::Record| {
         let cell = record.cell;
         let effect = expectations::effect(fault, addresses);
-        let expectation = expectations::expectation(effect, cell.client, cell.lifetime);
+        let client = expectations::equivalent_client(fault, cell.client, addresses);
+        let expectation = expectations::expectation(effect, client, cell.lifetime);
         let mut outcome = verdict::judge(cell, expectation, &record.samples, timeline);
 
         if (record.stranger_samples.iter()).any(|sample| sample.result.is_ok()) {

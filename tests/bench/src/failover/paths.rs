@@ -40,7 +40,8 @@ pub(super) fn measure(programs: &Programs, options: &Options) -> Result<Vec<Row>
     let mut rows = Vec::new();
     for fault in FAULTS {
         let mut clients = CLIENTS.to_vec();
-        clients.retain(|&client| fault.applies_to(client));
+        // From their first node on, clients of announced addresses take the paths of `node-port` and `dsr`.
+        clients.retain(|&client| fault.applies_to(client) && !client.is_announced());
 
         // Similar kinds are neighbours in the list. Taking every fifth spreads the expensive kinds over the groups.
         let mut cells = Vec::new();

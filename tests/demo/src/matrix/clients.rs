@@ -6,8 +6,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
+use self::Announcement::{BgpExternalIp, BgpPool, BgpShared, L2ExternalIp, L2Pool};
 use self::Balancing::{ConnectionLimit, Maglev};
-use self::Frontend::{Balanced, ClusterIp, Dsr, Gateway, HostNetwork, Import, NodePort};
+use self::Frontend::{Announced, Balanced, ClusterIp, Dsr, Gateway, HostNetwork, Import, NodePort};
 use self::Policy::{EgressRule, IngressRule, Mtls, Port};
 use self::Protocol::{Dns, Grpc, GrpcStream, Http, Https, Tcp, Tls, Udp, WebSocket};
 
@@ -38,6 +39,11 @@ pub const CLIENTS: &[Client] = &[
     client("gateway-udp",     Gateway,     Udp,        Port,        "an external client of a UDPRoute"),
     client("maglev",          NodePort,    Tcp,        Port,        "`node-port`, with Maglev and cluster weights").with(Maglev),
     client("limited",         ClusterIp,   Tcp,        Port,        "`tcp`, with `max-connections`").with(ConnectionLimit),
+    announced("bgp",             BgpPool,       "`dsr` with Maglev, through a BGP router to an address from a pool object"),
+    announced("bgp-shared",      BgpShared,     "TCP through a BGP router, to a service that shares the address of `bgp`"),
+    announced("bgp-external-ip", BgpExternalIp, "TCP through a BGP router to an external IP"),
+    announced("l2",              L2Pool,        "TCP from an external client to an address from a pool object, with ARP and NDP"),
+    announced("l2-external-ip",  L2ExternalIp,  "TCP from an external client to an external IP, with ARP and NDP"),
     admin("admin-tcp",        ClusterIp,   Tcp,        Port,        "`tcp`, allowed only for `role: admin`"),
     admin("admin-ingress",    ClusterIp,   Http,       IngressRule, "`ingress-rule`, to a path for `role: admin`"),
     admin("admin-egress",     ClusterIp,   Http,       EgressRule,  "`egress-rule`, to a path for `role: admin`"),
@@ -76,6 +82,19 @@ pub(super) enum Frontend {
     /// The cluster IP of a service with L7 load balancing.
     Balanced,
     Gateway,
+    /// An external address that the nodes announce because of Cilium's objects.
+    Announced(Announcement),
+}
+
+/// Where an announced address comes from, and how the nodes announce it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Announcement {
+    /// The service uses direct server return and Maglev, and has the address in all clusters.
+    BgpPool,
+    BgpShared,
+    BgpExternalIp,
+    L2Pool,
+    L2ExternalIp,
 }
 
 /// What a client speaks.
@@ -183,6 +202,14 @@ const fn client(
     }
 }
 
+const fn announced(
+    name: &'static str,
+    announcement: Announcement,
+    description: &'static str,
+) -> Client {
+    client(name, Announced(announcement), Tcp, Port, description)
+}
+
 const fn admin(
     name: &'static str,
     frontend: Frontend,
@@ -215,7 +242,21 @@ impl Client {
 
     /// Whether a connection that a backend refuses or does not answer is retried at another backend.
     pub fn has_connection_retries(self) -> bool {
-        !self.protocol.is_udp() && !matches!(self.frontend, HostNetwork | Dsr)
+        !self.protocol.is_udp() && self.frontend != HostNetwork && !self.has_dsr()
+    }
+
+    /// Whether its address comes from Cilium's objects. The matrix then needs FRR.
+    pub fn is_announced(self) -> bool {
+        matches!(self.frontend, Announced(_))
+    }
+
+    pub(super) fn is_behind_bgp_router(self) -> bool {
+        matches!(self.frontend, Announced(announcement) if announcement.is_bgp())
+    }
+
+    /// Whether its backends reply with direct server return.
+    pub(super) fn has_dsr(self) -> bool {
+        matches!(self.frontend, Dsr | Announced(BgpPool))
     }
 
     /// The port of its service, of its backends, and of its Gateway listener.
@@ -237,7 +278,7 @@ impl Client {
         match self.frontend {
             ClusterIp | Import | Balanced => Origin::Pod,
             HostNetwork => Origin::Node,
-            NodePort | Dsr | Gateway => Origin::External,
+            NodePort | Dsr | Gateway | Announced(_) => Origin::External,
         }
     }
 
@@ -274,6 +315,12 @@ impl Client {
                 lifetime,
             })
         })
+    }
+}
+
+impl Announcement {
+    pub(super) fn is_bgp(self) -> bool {
+        matches!(self, BgpPool | BgpShared | BgpExternalIp)
     }
 }
 

@@ -15,7 +15,8 @@ matrix, which runs all these clients at the same time and injects one fault afte
 mechanisms.
 
 The test has three clusters with default settings. Every service is global, and has one backend in each cluster. The clients are
-on one node of cluster a, or enter the mesh there. They use IPv4 and IPv6, wait 2 s for a response, and never retry.
+on one node of cluster a, or enter the mesh there. They use IPv4 and IPv6, wait 2 s for a response, and never retry. The BGP
+router is FRR.
 
 - **New connections** carry one request each.
 - **Pooled connections** are long-lived, and the client replaces one after a failure. UDP sockets and connections with L7 load

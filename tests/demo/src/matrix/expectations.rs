@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use super::Addresses;
 use super::clients::Backend::{self, A, B, C};
-use super::clients::{Client, Frontend, Lifetime, Policy};
+use super::clients::{Announcement, Client, Frontend, Lifetime, Policy};
 use super::faults::Fault;
 use super::slow_store;
 
@@ -20,6 +20,9 @@ const RESTART_DEADLINE: Duration = Duration::from_secs(5);
 const LOSS_DEADLINE: Duration = Duration::from_secs(15);
 /// From this time on, another node announces the address of a Gateway.
 const TAKEOVER_DEADLINE: Duration = Duration::from_secs(20);
+
+const NAT_STATE_IS_GONE: &str = "Without direct server return, only the first node knows a connection, so it breaks when the \
+                                 router moves it.";
 
 /// What the clients of a cell get during a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -95,6 +98,16 @@ pub(super) fn effect(fault: Fault, addresses: Addresses) -> Fault {
         (Fault::OneWayPartition, Addresses::Equal | Addresses::Firewalled) => Fault::Partition,
         _ => fault,
     }
+}
+
+/// Returns the client whose expectations apply to `client` in clusters with these addresses.
+pub(super) fn equivalent_client(fault: Fault, client: Client, addresses: Addresses) -> Client {
+    // Backends with aliases reply through the entry node, so their connections depend on its state.
+    if addresses == Addresses::Equal && fault.moves_routes() && client.is_behind_bgp_router() {
+        let frontend = Frontend::Announced(Announcement::BgpShared);
+        return Client { frontend, ..client };
+    }
+    client
 }
 
 /// Returns what the clients of one kind get during a fault.
@@ -190,7 +203,7 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
                 reason: "Cluster a does not know that the backend is gone, so only the missing responses show it.",
             }
         }
-        Fault::RemovedRoutes | Fault::RemovedQdiscs => recovers(
+        Fault::RemovedRoutes | Fault::RemovedNodeRoutes | Fault::RemovedQdiscs => recovers(
             RETRY_DEADLINE,
             "Packets of the node itself have no route until the agent has restored it.",
         ),
@@ -230,7 +243,16 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
             EJECTION_DEADLINE,
             "The agent has to load its programs for the new interface, and restart its services.",
         ),
-        Fault::Drain | Fault::TunneledStore => Expectation::Avoids {
+        Fault::CutOffEntryNode => recovers(
+            RESTART_DEADLINE,
+            "The router uses the node until three BFD packets are missing.",
+        ),
+        Fault::LostBgpSession | Fault::DrainedEntryNode | Fault::RebootedEntryNode
+            if client.is_behind_bgp_router() && !client.has_dsr() =>
+        {
+            recovers(RETRY_DEADLINE, NAT_STATE_IS_GONE)
+        }
+        Fault::Drain | Fault::TunneledStore | Fault::DrainedEntryNode => Expectation::Avoids {
             backend: B,
             reason: "That is the purpose of a drain.",
         },
@@ -303,6 +325,8 @@ fn of_requests(fault: Fault, client: Client) -> Expectation {
         | Fault::FifthUplink
         | Fault::UnnumberedInterface
         | Fault::ForeignRoute
+        | Fault::LostBgpSession
+        | Fault::RebootedEntryNode
         | Fault::AdminPolicy
         | Fault::LabelChange
         | Fault::LabelChangeNeededPods
@@ -328,7 +352,10 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
                                       reset, so the client's own timeout ends it.";
     const RETRANSMISSIONS: &str = "TCP retransmits lost packets, with growing pauses.";
 
-    let is_only_forwarded = matches!(client.frontend, Frontend::NodePort | Frontend::Dsr);
+    let is_only_forwarded = matches!(
+        client.frontend,
+        Frontend::NodePort | Frontend::Dsr | Frontend::Announced(_)
+    );
     let interrupted = |backends, ending, reason| Expectation::Interrupted {
         backends,
         ending,
@@ -369,7 +396,7 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         ),
 
         // The backend replies to the client directly, so no packet goes from cluster b to cluster a.
-        Fault::OneWayPartition if client.frontend == Frontend::Dsr => Expectation::Unaffected,
+        Fault::OneWayPartition if client.has_dsr() => Expectation::Unaffected,
         Fault::CutOffCluster
         | Fault::MaglevSpillover
         | Fault::Partition
@@ -393,6 +420,9 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
             Ending::PossibleError,
             "A packet that arrives before the BPF programs are attached may find no socket, and cause a reset.",
         ),
+        _ if fault.moves_routes() && client.is_behind_bgp_router() && !client.has_dsr() => {
+            interrupted(&[A, B, C], Ending::PossibleError, NAT_STATE_IS_GONE)
+        }
         Fault::RebuiltCluster => interrupted(
             &[B],
             Ending::PossibleError,
@@ -454,7 +484,12 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
         | Fault::FifthUplink
         | Fault::UnnumberedInterface
         | Fault::ForeignRoute
+        | Fault::LostBgpSession
+        | Fault::DrainedEntryNode
+        | Fault::RebootedEntryNode
+        | Fault::CutOffEntryNode
         | Fault::RemovedRoutes
+        | Fault::RemovedNodeRoutes
         | Fault::RemovedQdiscs
         | Fault::RemovedAddresses
         | Fault::NewMacAddress
@@ -499,7 +534,9 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
         Fault::None
         | Fault::DeniedClient
         | Fault::GrowingSelection
+        | Fault::DrainedEntryNode
         | Fault::RemovedRoutes
+        | Fault::RemovedNodeRoutes
         | Fault::RemovedQdiscs
         | Fault::RemovedAddresses
         | Fault::DeletedBackend
@@ -579,7 +616,12 @@ pub(super) fn diagnosis(fault: Fault) -> Diagnosis {
             node_problem(&["a1", "landbridge-wireguard", "crashed"], &[B, C])
         }
         Fault::DeadServerProxy => node_problem(&["M0302", "b1"], &[B]),
-        Fault::DeadClientProxy => Diagnosis {
+        Fault::LostBgpSession => node_problem(&["M0322", "a1"], &[]),
+        Fault::CutOffEntryNode => Diagnosis {
+            is_blind: true,
+            ..node_problem(&["M0306", "a1"], &[])
+        },
+        Fault::DeadClientProxy | Fault::RebootedEntryNode => Diagnosis {
             is_blind: true,
             ..node_problem(&["M0302", "a1"], &[])
         },

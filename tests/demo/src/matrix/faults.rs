@@ -11,11 +11,11 @@ use landbridge_lab::requirement::Requirement;
 use landbridge_lab::{Impairment, Share, WAIT_TIMEOUT, try_wait_until};
 use rustix::process::{Signal, kill_process};
 
-use super::admin_policy;
 use super::borders::{DETOUR_BORDERS, TRANSIT_BORDERS};
 use super::clients::{Backend, Client};
 use super::manifests::{ADMIN_LABELS, CLIENT_LABELS};
 use super::scene::{AGENT, CLIENT_NODE, PROXY, ROUTER, Scene, Setup, WIREGUARD};
+use super::{admin_policy, announcements};
 use super::{borders, filters, interfaces, machine, quota, slow_store, spillover, tenant};
 use crate::bond::move_node_to_bond;
 use crate::fair_queues::check_fair_queue_repair;
@@ -52,6 +52,8 @@ pub enum Fault {
     ManyGateways,
     /// Another program removes the agent's routes and resets `proxy_ndp` on the clients' node and on the node in cluster b
     RemovedRoutes,
+    /// The same, but nodes reach the pods of their own cluster without a tunnel (`--direct-node-routes`)
+    RemovedNodeRoutes,
     /// Another program removes the addresses of the agent's interfaces on the clients' node and on the node in cluster b, and turns on reverse path filtering
     RemovedAddresses,
     /// The uplink of the clients' node gets a new MAC address. The kernel announces the node IPs, but not the Gateway's addresses
@@ -150,6 +152,14 @@ pub enum Fault {
     BondUplink,
     /// The IP addresses of the clients' node move to a VLAN on a new bond, which then carries all external traffic
     VlanUplink,
+    /// The router's BGP packets no longer reach the clients' node, so the routes move to another node
+    LostBgpSession,
+    /// Cluster b is drained, and then the node to which the BGP router sends the clients. The other node takes over connections to a drained backend
+    DrainedEntryNode,
+    /// The node to which the BGP router sends the clients is cordoned, and then shuts down. It also runs the only store of cluster a
+    RebootedEntryNode,
+    /// The same node loses its network without a warning. BFD has an interval of 1 s
+    CutOffEntryNode,
     /// Behind firewalls, the border node of cluster b that carries the most traffic loses its network
     LostBorderNode,
     /// Behind firewalls, the direct path between clusters a and b is cut. Cluster c is their transit cluster
@@ -183,12 +193,31 @@ impl Fault {
 
     /// Whether a kind of client runs during this fault.
     pub fn applies_to(self, client: Client) -> bool {
+        // All other clients run on that node, or are tied to it.
+        if matches!(
+            self,
+            Self::DrainedEntryNode | Self::RebootedEntryNode | Self::CutOffEntryNode
+        ) {
+            return client.is_behind_bgp_router();
+        }
+
         // The clients with the admin role differ from the others only if the role is revoked.
         !client.needs_admin_role
             || matches!(
                 self,
                 Self::LabelChange | Self::LabelChangeNeededPods | Self::AdminPolicy
             )
+    }
+
+    /// Whether the BGP router sends its clients to another node during this fault.
+    pub(super) fn moves_routes(self) -> bool {
+        matches!(
+            self,
+            Self::LostBgpSession
+                | Self::DrainedEntryNode
+                | Self::RebootedEntryNode
+                | Self::CutOffEntryNode
+        )
     }
 
     /// Returns why this machine cannot inject the fault, or `None` if it can.
@@ -209,6 +238,7 @@ impl Fault {
             | Self::CutOffNeededPods
             | Self::DeletedBackendNeededPods => Setup::NeededPods,
             Self::DeletedBackendLargeServices => Setup::LargeServices,
+            Self::RemovedNodeRoutes => Setup::DirectNodeRoutes,
             Self::RemovedFilters => Setup::TcFilters,
             Self::RemovedQdiscs => Setup::BandwidthManager,
             Self::LostBorderNode
@@ -321,7 +351,7 @@ impl Fault {
             Self::ManyExports => tenant::move_in(scene, &tenant::many_exports())?,
             Self::ForeignRoute => tenant::move_in(scene, &tenant::foreign_routes(scene))?,
             Self::ManyGateways => tenant::add_gateways(scene)?,
-            Self::RemovedRoutes => remove_routes(scene)?,
+            Self::RemovedRoutes | Self::RemovedNodeRoutes => remove_routes(scene)?,
             Self::RemovedAddresses => interfaces::remove_addresses(scene)?,
             Self::ExhaustedQuota => quota::exhaust_connections(scene)?,
             Self::ExhaustedMemory => quota::exhaust_memory(scene)?,
@@ -331,6 +361,13 @@ impl Fault {
             Self::FifthUplink => interfaces::add_four_uplinks(scene)?,
             Self::UnnumberedInterface => interfaces::add_unnumbered(scene)?,
             Self::Drain => scene.operate(&["drain", "b", "--wait"])?,
+            Self::LostBgpSession => announcements::block_session(scene)?,
+            Self::DrainedEntryNode => {
+                Self::Drain.inject(scene)?;
+                announcements::drain_entry_node(scene)?;
+            }
+            Self::RebootedEntryNode => announcements::shut_down_entry_node(scene)?,
+            Self::CutOffEntryNode => announcements::unplug_entry_node(scene)?,
             Self::TunneledStore => {
                 block_direct_store_connections(scene)?;
                 Self::Drain.inject(scene)?;
@@ -391,6 +428,7 @@ impl Fault {
             Self::None
             | Self::DeniedClient
             | Self::RemovedRoutes
+            | Self::RemovedNodeRoutes
             | Self::RemovedQdiscs
             | Self::AgentUpgrade
             | Self::ProxyUpgrade
@@ -414,7 +452,7 @@ impl Fault {
             Self::ExhaustedQuota | Self::ExhaustedMemory => quota::release(scene)?,
             Self::RemovedFilters => filters::check_attached(scene)?,
             Self::NewMacAddress => {
-                scene.wait_until_gateway_is_on_client_node()?;
+                scene.wait_until_traffic_enters_at_client_node()?;
                 interfaces::toggle_mac_address(scene)?;
             }
             Self::LostBorderNode => borders::plug_in_borders(scene, DETOUR_BORDERS)?,
@@ -422,6 +460,11 @@ impl Fault {
             Self::LostTransitCluster => borders::plug_in_transit_cluster(scene)?,
             Self::CutDirectPath | Self::LossyDirectPath => borders::mend_direct_path(scene)?,
             Self::Drain => scene.operate(&["undrain", "b"])?,
+            Self::LostBgpSession => announcements::unblock_session(scene)?,
+            Self::DrainedEntryNode => {
+                announcements::undrain_entry_node(scene)?;
+                return Self::Drain.repair(scene);
+            }
             Self::LabelChange | Self::LabelChangeNeededPods => scene.label_client(ADMIN_LABELS)?,
             Self::AdminPolicy => admin_policy::delete(scene)?,
             Self::DeadServerProxy | Self::LostCertificates => {
@@ -456,7 +499,7 @@ impl Fault {
             }
             Self::BondUplink | Self::VlanUplink => {
                 // If another node had kept the Gateway's addresses, their clients would have bypassed the new interface.
-                scene.wait_until_gateway_is_on_client_node()?;
+                scene.wait_until_traffic_enters_at_client_node()?;
                 return Ok(Aftermath::NeedsNewLab);
             }
             Self::DeletedBackend
@@ -465,6 +508,8 @@ impl Fault {
             | Self::RebootedNode
             | Self::ReplacedNode
             | Self::RebuiltCluster
+            | Self::RebootedEntryNode
+            | Self::CutOffEntryNode
             | Self::FifthUplink
             | Self::TunneledStore
             | Self::VpnUplink => return Ok(Aftermath::NeedsNewLab),
@@ -512,7 +557,7 @@ fn restore_uplink(scene: &Scene) -> Result<()> {
 }
 
 /// Sends a signal to every process of a program on a node.
-fn signal(scene: &Scene, node: &str, program: &str, signal: Signal) -> Result<()> {
+pub(super) fn signal(scene: &Scene, node: &str, program: &str, signal: Signal) -> Result<()> {
     for pid in scene.process_ids(node, program)? {
         kill_process(pid, signal)?;
     }

@@ -19,7 +19,8 @@ pub(super) const EXTERNAL_IPS: [IpAddr; 2] = [
     IpAddr::V4(Ipv4Addr::new(198, 51, 100, 7)),
     IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 7)),
 ];
-pub(super) const EXTERNAL_IP_CIDRS: &str = "198.51.100.0/28,2001:db8::/64";
+pub(super) const EXTERNAL_IP_CIDRS: &str =
+    "198.51.100.0/28,2001:db8::/64,172.30.1.191/32,fd30:1::bf/128";
 
 pub(super) const CLIENT_LABELS: &str = "{app: client}";
 pub(super) const ADMIN_LABELS: &str = "{app: client, role: admin}";
@@ -245,19 +246,22 @@ pub(super) fn service(client: Client, name: &str, cluster: Backend) -> Vec<Value
     }
 
     service["metadata"]["annotations"] = annotations;
+    if let Frontend::Announced(announcement) = client.frontend {
+        announcement.add_to(&mut service, cluster);
+    }
     objects.push(service);
     objects
 }
 
 /// Adds about 7 KiB of labels to each Service among `objects`. Its shared record contains the labels.
 pub(super) fn enlarge_services(objects: &mut [Value]) {
-    let labels: Value = (0..100)
-        .map(|number| (format!("padding-{number}"), "x".repeat(60)))
-        .collect();
-
     for object in objects {
-        if object["kind"] == "Service" {
-            object["metadata"]["labels"] = labels.clone();
+        if object["kind"] != "Service" {
+            continue;
+        }
+
+        for number in 0..100 {
+            object["metadata"]["labels"][format!("padding-{number}")] = "x".repeat(60).into();
         }
     }
 }

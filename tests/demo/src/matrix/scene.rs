@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::process::CommandExt as _;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 use std::{fs, thread};
 
@@ -16,12 +16,14 @@ use landbridge_simulator::{Shape, SimulatedMesh};
 use rustix::process::Pid;
 use serde_json::{Value, json};
 
+use super::announcements::{self, L2_EXTERNAL_IPS, L2_POOL_IPS};
 use super::borders::Layout;
 use super::clients::{Backend, Cell, Client, Family, Frontend, Origin};
 use super::manifests::{self, EXTERNAL_IP_CIDRS, EXTERNAL_IPS, GATEWAY_IPS};
 use super::probe::{Certificate, LISTENING, Role};
 use super::spillover::Flows;
 use super::{Addresses, Settings};
+use crate::Router;
 use crate::mesh::{alias_in, config_in, write_config};
 
 /// The node of the clients, at which external traffic enters.
@@ -58,6 +60,8 @@ pub(super) enum Setup {
     TcFilters,
     /// Agents install `fq` qdiscs to pace the traffic of pods.
     BandwidthManager,
+    /// Nodes of one cluster route each other's pods without a tunnel.
+    DirectNodeRoutes,
     /// The clusters are behind firewalls, and cluster c is the transit cluster between a and b.
     Detour,
     /// The same, but without a direct path between a and b.
@@ -71,6 +75,8 @@ pub(super) struct Scene {
     pub(super) processes: Vec<Process>,
     /// The programs of a hostile tenant, which end with their fault.
     pub(super) tenant_processes: Vec<Process>,
+    /// FRR on the external host, if any client needs an announced address.
+    pub(super) router: Option<Router>,
     simulated_mesh: Option<SimulatedMesh>,
     clusters: Vec<Deployment>,
     pub(super) lab: Lab,
@@ -90,7 +96,7 @@ pub(super) struct Scene {
 
 impl Scene {
     /// Starts and connects the clusters. They have no services yet.
-    pub(super) fn start(settings: &Settings, setup: Setup) -> Result<Self> {
+    pub(super) fn start(settings: &Settings, setup: Setup, has_router: bool) -> Result<Self> {
         let programs = &settings.programs;
         let addresses = settings.addresses;
 
@@ -114,6 +120,9 @@ impl Scene {
         let lab = Lab::start(spec)?;
         let firewall = layout.map(|_| Firewall::start(&lab)).transpose()?;
         let certificate = Certificate::generate()?;
+        let router = has_router
+            .then(|| announcements::start_router(&lab))
+            .transpose()?;
 
         let clusters = thread::scope(|scope| {
             let start = |backend| start_cluster(&lab, settings, setup, backend, &certificate);
@@ -132,6 +141,7 @@ impl Scene {
             servers: BTreeMap::new(),
             processes: Vec::new(),
             tenant_processes: Vec::new(),
+            router,
             simulated_mesh: None,
             clusters,
             lab,
@@ -146,6 +156,12 @@ impl Scene {
         };
         for backend in Backend::ALL {
             scene.start_server(backend)?;
+            if has_router {
+                let objects = manifests::file(&announcements::objects(backend));
+                scene
+                    .cluster(backend)
+                    .apply("announcements.yaml", &objects)?;
+            }
         }
         for (external_ip, node_ip) in EXTERNAL_IPS.into_iter().zip(scene.client_node_ips()?) {
             scene.ip(ROUTER, &format!("route add {external_ip} via {node_ip}"))?;
@@ -292,6 +308,7 @@ impl Scene {
         let addresses = match cell.client.frontend {
             Frontend::Gateway => GATEWAY_IPS,
             Frontend::Dsr => EXTERNAL_IPS,
+            Frontend::Announced(announcement) => announcement.addresses(),
             Frontend::NodePort => {
                 port = serde_json::from_value(service["ports"][0]["nodePort"].clone())?;
                 self.client_node_ips()?
@@ -306,8 +323,10 @@ impl Scene {
         Ok(SocketAddr::new(address, port))
     }
 
-    /// Waits until the external host sends the Gateway's traffic to the clients' node, so that a fault of that node affects it.
-    pub(super) fn wait_until_gateway_is_on_client_node(&self) -> Result<()> {
+    /// Waits until the external host sends all traffic to the clients' node, so that a fault of that node affects it.
+    pub(super) fn wait_until_traffic_enters_at_client_node(&self) -> Result<()> {
+        announcements::wait_until_routes_lead_to(self, CLIENT_NODE)?;
+
         let mac_address_of = |ip: IpAddr| {
             // Other clusters may have the same addresses, on other interfaces of the router.
             let neighbors = self
@@ -318,10 +337,11 @@ impl Scene {
         };
         let [node_ip, _] = self.client_node_ips()?;
 
-        let what = "the clients' node to announce the Gateway's addresses";
+        let what = "the clients' node to announce all addresses with ARP and NDP";
+        let addresses = [GATEWAY_IPS, L2_POOL_IPS, L2_EXTERNAL_IPS].concat();
         Ok(try_wait_until(what, WAIT_TIMEOUT, || {
-            // The host knows no MAC address if no client of the Gateway has run yet.
-            let mut known = GATEWAY_IPS.into_iter().filter_map(mac_address_of);
+            // The host knows no MAC address if no client has used the address yet.
+            let mut known = addresses.iter().copied().filter_map(mac_address_of);
             known.all(|address| Some(address) == mac_address_of(node_ip))
         })?)
     }
@@ -481,6 +501,16 @@ pub(super) fn wait_for_output(probe: &Process, text: &str) -> Result<()> {
     })?)
 }
 
+/// The folder with the manifests with which the cluster of a backend has started.
+pub(super) fn manifests_folder(lab: &Lab, backend: Backend) -> PathBuf {
+    lab.data().join(format!("manifests-{backend}"))
+}
+
+/// The name of the manifest of a node.
+pub(super) fn node_file(node: &str) -> String {
+    format!("node-{node}.yaml")
+}
+
 fn start_cluster(
     lab: &Lab,
     settings: &Settings,
@@ -490,7 +520,7 @@ fn start_cluster(
 ) -> Result<Deployment> {
     let layout = Layout::of(setup, settings.addresses);
     let name = backend.cluster();
-    let folder = lab.data().join(format!("manifests-{name}"));
+    let folder = manifests_folder(lab, backend);
     fs::create_dir_all(&folder)?;
     let write_pod = |pod: &str, node: &str, labels: &str| {
         let path = folder.join(pod).with_extension("yaml");
@@ -521,12 +551,16 @@ fn start_cluster(
         if let Some(layout) = layout {
             layout.sites[backend as usize].adjust_node(number, &mut object);
         }
-        objects.push(object);
+        fs::write(folder.join(node_file(&node)), object.to_string())?;
     }
     fs::write(folder.join("cluster.yaml"), manifests::file(&objects))?;
 
     // WireGuard runs in user space, so that its process can be the subject of a fault on every kernel.
-    let dsr_clusters = if backend == Backend::A { "b,c" } else { "a" };
+    let dsr_clusters = match backend {
+        Backend::A => "b,c",
+        Backend::B => "a,c",
+        Backend::C => "a,b",
+    };
     let mut agent_flags = vec!["--wireguard", "user-space", "--dsr-clusters", dsr_clusters];
     let mut apiserver_flags = vec!["--external-ip-cidr", EXTERNAL_IP_CIDRS];
     match setup {
@@ -541,6 +575,7 @@ fn start_cluster(
         }
         Setup::TcFilters => agent_flags.extend(["--tc", "clsact"]),
         Setup::BandwidthManager => agent_flags.push("--bandwidth-manager"),
+        Setup::DirectNodeRoutes => agent_flags.extend(["--routing=direct", "--direct-node-routes"]),
     }
 
     // Only cluster a is connected to the simulated peers, so the others would read all pods.

@@ -70,7 +70,7 @@ impl Traffic {
                 traffic.sources.push(source);
             }
             traffic.wait_until_steady(is_in_phase)?;
-            scene.wait_until_gateway_is_on_client_node()?;
+            scene.wait_until_traffic_enters_at_client_node()?;
         }
         Ok(traffic)
     }
