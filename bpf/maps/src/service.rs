@@ -28,6 +28,8 @@ impl ServiceKey {
     /// The scope of entries that no client connects to. They list the backends on other nodes that
     /// may have an open connection of an external client which this node does not know.
     pub const SECOND_CHOICE: u8 = 3;
+    /// Like [`Self::SECOND_CHOICE`], but only with the backends in other clusters.
+    pub const THIRD_CHOICE: u8 = 4;
     /// The address in the key of a `NodePort`, which stands for every IPv4 address of every node.
     pub const NODE_PORT: Address = Address::from_ipv4([0; 4]);
     /// The address in the key of a `NodePort`, which stands for every IPv6 address of every node.

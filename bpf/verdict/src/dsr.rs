@@ -26,6 +26,10 @@
 //! the [second choice](landbridge_bpf_maps::ServiceKey::SECOND_CHOICE): the best backend on another node,
 //! as if nothing were drained (Olteanu and others, "Stateless Datacenter Load-balancing with Beamer", NSDI
 //! 2018, call this daisy chaining).
+//!
+//! When a whole cluster returns from a drain, both choices may be in that cluster. So the node of the
+//! second choice passes an unknown packet on to the best backend in another cluster, the
+//! [third choice](landbridge_bpf_maps::ServiceKey::THIRD_CHOICE).
 
 use landbridge_bpf_maps::{Address, IpcacheEntry, NodeNumber, ServiceFlow, identity};
 
@@ -36,9 +40,9 @@ const LOCAL_MAC: u8 = 2;
 /// The position of the number of detours in the first byte of the second MAC address.
 const DETOURS_SHIFT: u8 = 2;
 
-/// How often a packet may be passed on. The second detour returns it to the first choice, whose
+/// How often a packet may be passed on. The last detour returns it to the first choice, whose
 /// backend still has the connection if the node has merely lost the NAT entry.
-pub const MAX_DETOURS: u8 = 2;
+pub const MAX_DETOURS: u8 = 3;
 
 /// Whether a packet belongs to a TCP connection that has been opened earlier, or is an ICMP error
 /// about one.

@@ -24,7 +24,7 @@
 //!
 //! Within a failover priority level, clients use the nearest candidates if the endpoints have
 //! topology hints and the clusters have no weights. As in kube-proxy, the traffic policy `Local`
-//! ignores hints.
+//! ignores hints. So do external clients with direct server return and Maglev.
 //!
 //! With session affinity, the reachable ready candidates of all levels are in the map. Candidates
 //! without a load have weight 0: they get no new clients, but keep their existing sessions.
@@ -236,14 +236,22 @@ impl Candidates<'_> {
         frontend: &Frontend<'_>,
         settings: ServiceSettings,
     ) -> ServiceSpec {
-        if frontend.key.scope != ServiceKey::SECOND_CHOICE {
-            return self.select_for_clients(service, frontend, settings);
-        }
+        let candidates = match frontend.key.scope {
+            ServiceKey::SECOND_CHOICE => self.without_drains(),
+            ServiceKey::THIRD_CHOICE => self.without_drains().in_other_clusters(),
+            _ => return self.select_for_clients(service, frontend, settings),
+        };
 
-        let spec = self
-            .without_drains()
-            .select_for_clients(service, frontend, settings);
+        let spec = candidates.select_for_clients(service, frontend, settings);
         self.dsr.second_choices(spec)
+    }
+
+    /// Returns the candidates as they would be if this cluster were drained.
+    fn in_other_clusters(mut self) -> Self {
+        self.backends
+            .retain(|backend| backend.location == Location::OtherCluster);
+        self.clusters.retain(|_, cluster| cluster.is_peer);
+        self
     }
 
     /// Returns the candidates as they would be without drains and slow starts. A forced drain stays
@@ -480,7 +488,11 @@ impl Candidates<'_> {
             return Vec::new();
         };
 
-        let scope = &frontend.backends;
+        // A router may move a connection to any node, so all nodes have to select the same backend.
+        let can_move =
+            frontend.key.scope != ServiceKey::INTERNAL && self.dsr.can_move_connections(service);
+        let allows_hints = frontend.backends == BackendScope::All && !can_move;
+
         let is_ipv4 = frontend.key.address.is_ipv4();
         let is_healthy = *condition == Condition::HEALTHY;
         // A cluster normally loses traffic when too few of its backends are healthy. Disable that
@@ -516,7 +528,7 @@ impl Candidates<'_> {
                         .map(|(destination, backend)| (*destination, backend.cluster)),
                 );
             }
-            groups.extend(self.by_distance(backends, *scope, capacity, min_healthy));
+            groups.extend(self.by_distance(backends, allows_hints, capacity, min_healthy));
         }
 
         distribute_load(&mut groups);
@@ -536,7 +548,7 @@ impl Candidates<'_> {
     fn by_distance(
         &self,
         backends: &Level<'_>,
-        scope: BackendScope,
+        allows_hints: bool,
         capacity: u32,
         min_healthy_percent: u8,
     ) -> Vec<Group> {
@@ -546,8 +558,8 @@ impl Candidates<'_> {
             .iter()
             .map(|(destination, backend)| (*destination, *backend))
             .collect();
-        // Ignore topology hints with traffic policy `Local`, cluster weights or draining backends.
-        let use_hints = scope == BackendScope::All
+        // Ignore topology hints with cluster weights or draining backends.
+        let use_hints = allows_hints
             && near_backends
                 .iter()
                 .all(|(_, backend)| weight(backend).is_none() && !backend.is_draining);

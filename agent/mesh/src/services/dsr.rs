@@ -27,12 +27,11 @@ pub struct DsrSettings {
 
 impl DsrSettings {
     pub(crate) fn mode_of(&self, service: &LocalService) -> ForwardingMode {
-        let has_limit = service.balance.failover.passive_health.max_connections > 0;
-        if has_limit {
-            ForwardingMode::Snat
-        } else {
-            service.balance.forwarding_mode.unwrap_or(self.mode)
-        }
+        service.forwarding_mode(self.mode)
+    }
+
+    pub(crate) fn can_move_connections(&self, service: &LocalService) -> bool {
+        service.can_move_connections(self.mode)
     }
 
     /// Whether DSR can be used between the `local` node and another node.
@@ -91,6 +90,16 @@ impl Services<'_> {
 }
 
 impl DsrBackends {
+    /// Whether the connections of `service`, whose backends these are, survive a move to another node.
+    pub(crate) fn can_move_connections(&self, service: &LocalService) -> bool {
+        self.mode != ForwardingMode::Snat && service.can_move_connections(self.mode)
+    }
+
+    /// Whether the service asks for direct server return, but this backend on another node cannot use it.
+    pub(crate) fn falls_back(&self, backend: IpAddr) -> bool {
+        self.mode != ForwardingMode::Snat && !self.addresses.contains(&backend.into())
+    }
+
     const fn has_protocol(&self, protocol: u8) -> bool {
         matches!(
             (self.mode, protocol),

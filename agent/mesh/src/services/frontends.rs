@@ -106,26 +106,29 @@ impl From<TrafficPolicy> for BackendScope {
 pub(crate) fn frontends_of(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
     at_cluster_ips(service)
         .chain(at_other_addresses(service))
-        .chain(second_choices(service))
+        .chain(later_choices(service))
 }
 
 /// Returns the [entries](ServiceKey::SECOND_CHOICE) that find the backends of TCP connections which a
 /// router has moved to another node. They have backends only with direct server return.
-fn second_choices(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
+fn later_choices(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
     let can_move = service.balance.algorithm == BalanceAlgorithm::Maglev
         && service.balance.forwarding_mode != Some(ForwardingMode::Snat)
         && service.external.traffic == TrafficPolicy::Cluster;
 
+    // A cluster that prefers other backends would not return a packet to the first choice.
+    let scopes: &[u8] = if service.global && !service.has_relative_preference() {
+        &[ServiceKey::SECOND_CHOICE, ServiceKey::THIRD_CHOICE]
+    } else {
+        &[ServiceKey::SECOND_CHOICE]
+    };
+
     combinations(&service.external.addresses, &service.ports)
         .filter(move |(_, port)| can_move && port.protocol == Protocol::Tcp)
-        .flat_map(|(address, port)| {
-            at(
-                address,
-                port.port,
-                port,
-                ServiceKey::SECOND_CHOICE,
-                BackendScope::All,
-            )
+        .flat_map(move |(address, port)| {
+            let in_scope =
+                move |scope: &u8| at(address, port.port, port, *scope, BackendScope::All);
+            scopes.iter().flat_map(in_scope)
         })
 }
 

@@ -452,6 +452,26 @@ fn a_gradual_drain_of_the_preferred_cluster_moves_only_its_own_connections() {
 }
 
 #[test]
+fn the_third_choice_is_the_backend_that_a_connection_got_while_this_cluster_was_drained() {
+    for weights in [&[][..], &[20, 60, 20]] {
+        let mut mesh = mesh_with_weights(weights, 0);
+        mesh.settings_mut().dsr.clusters = [cluster("b"), cluster("c")].into();
+        let third_choices = selected_at(&mut mesh, EXTERNAL_IP, ServiceKey::THIRD_CHOICE);
+
+        let drains = Drains {
+            cluster: Some(Ramp::constant(0)),
+            ..Drains::default()
+        };
+        put(&mut mesh, &(Drains::key().to_string(), drains.encode())).unwrap();
+        let owners = selected_at(&mut mesh, EXTERNAL_IP, ServiceKey::EXTERNAL);
+
+        for (owner, third_choice) in owners.iter().zip(third_choices) {
+            assert_eq!(third_choice.address, owner.address, "{weights:?}");
+        }
+    }
+}
+
+#[test]
 fn the_second_choice_is_the_backend_that_a_connection_had_before_a_drain() {
     let events = [
         Event::NodeDrains(0),

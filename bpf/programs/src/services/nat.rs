@@ -774,7 +774,11 @@ pub extern "C" fn find_detour_global(
         }
     }
 
-    // If the second choice does not have the connection either, return to the first one.
+    if detours == 1 && select_in(ServiceKey::THIRD_CHOICE, flow_key, receiver) {
+        return receiver.has_dsr().into();
+    }
+
+    // If no other choice has the connection either, return to the first one.
     let scope = if detours == 0 {
         ServiceKey::SECOND_CHOICE
     } else {

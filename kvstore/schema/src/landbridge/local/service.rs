@@ -7,7 +7,7 @@ use std::num::NonZeroU16;
 use serde::{Deserialize, Serialize};
 
 use super::external_access::{ExternalAccess, TrafficPolicy};
-use super::load_balancing::LoadBalancing;
+use super::load_balancing::{BalanceAlgorithm, ForwardingMode, LoadBalancing};
 use crate::landbridge::{LandbridgeRecord, folder, is_default, namespaced_key};
 use crate::{
     Area, ClusterName, Failover, KeyPrefix, LandbridgeKey, NamespacedName, ObjectName, Protocol,
@@ -123,6 +123,35 @@ pub struct LocalBackendPort {
 impl LandbridgeRecord for LocalService {}
 
 impl LocalService {
+    /// Returns how a node with the mode `default` forwards external traffic. A connection limit needs
+    /// SNAT, because the first node counts connections by their replies.
+    pub fn forwarding_mode(&self, default: ForwardingMode) -> ForwardingMode {
+        let has_limit = self.balance.failover.passive_health.max_connections > 0;
+        if has_limit {
+            ForwardingMode::Snat
+        } else {
+            self.balance.forwarding_mode.unwrap_or(default)
+        }
+    }
+
+    /// Whether the order or the affinity prefers other backends in each cluster.
+    pub fn has_relative_preference(&self) -> bool {
+        let order = &self.balance.failover.order;
+        if order.is_empty() {
+            self.affinity != Affinity::None
+        } else {
+            order.iter().any(|name| name.as_str() == Failover::LOCAL)
+        }
+    }
+
+    /// Whether TCP connections survive when a router moves them to another node, because each node
+    /// selects the same backend and keeps no state for it. `default` is the nodes' forwarding mode.
+    pub fn can_move_connections(&self, default: ForwardingMode) -> bool {
+        self.balance.algorithm == BalanceAlgorithm::Maglev
+            && self.forwarding_mode(default) != ForwardingMode::Snat
+            && self.external.traffic == TrafficPolicy::Cluster
+    }
+
     /// Whether the service with this `name` uses backends of other clusters, because it is global or
     /// the import of a `ServiceExport`.
     pub fn uses_peers(&self, name: &NamespacedName) -> bool {
