@@ -42,6 +42,7 @@ pub(crate) fn plain_routes(prefixes: impl IntoIterator<Item = IpPrefix>) -> Rout
     let route = Route {
         attributes: RouteAttributes::default(),
         preference: Preference::Normal,
+        weight: None,
         origin: RouteOrigin::PodCidr,
     };
     let routes = prefixes.into_iter().map(|prefix| (prefix, route.clone()));

@@ -97,6 +97,9 @@ pub type Routes = BTreeMap<IpPrefix, Route>;
 pub struct Route {
     pub attributes: RouteAttributes,
     pub preference: Preference,
+    /// The node's weight among all nodes with the same preference, in any unit. It is sent as the
+    /// link bandwidth.
+    pub weight: Option<u32>,
     /// What the route is for. It is not sent to the router.
     pub origin: RouteOrigin,
 }
@@ -105,19 +108,33 @@ pub struct Route {
 /// preference. Later variants are better.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Preference {
+    /// The node cannot reach any backend. Its health probes may be wrong, so it keeps the route.
+    Unhealthy,
     /// The node is about to stop serving the address.
     LastResort,
     /// The node serves the address well, but other nodes should get the traffic.
     Fallback,
+    /// The node sends all traffic on to other clusters.
+    Forwarding,
     Normal,
 }
 
 impl Preference {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Unhealthy => "unhealthy",
+            Self::LastResort => "last resort",
+            Self::Fallback => "fallback",
+            Self::Forwarding => "forwarding",
+            Self::Normal => "normal",
+        }
+    }
+
     /// Returns the community that routes with this preference get (RFC 8326).
     pub const fn community(self) -> Option<Community> {
         match self {
-            Self::LastResort => Some(Community::GRACEFUL_SHUTDOWN),
-            Self::Fallback | Self::Normal => None,
+            Self::Unhealthy | Self::LastResort => Some(Community::GRACEFUL_SHUTDOWN),
+            Self::Fallback | Self::Forwarding | Self::Normal => None,
         }
     }
 }

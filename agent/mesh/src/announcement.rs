@@ -3,4 +3,5 @@
 
 pub(crate) mod address_claims;
 pub(crate) mod announcing_node;
+pub(crate) mod anycast;
 pub(crate) mod bgp;

@@ -115,6 +115,39 @@ impl Routing {
         })
     }
 
+    /// Returns the services to which the routes of each Gateway lead, by the name of the Gateway's Service.
+    /// `None` stands for an invalid reference.
+    pub(crate) fn gateway_backends(
+        &self,
+    ) -> BTreeMap<NamespacedName, BTreeSet<Option<&NamespacedName>>> {
+        let mut by_gateway: BTreeMap<&NamespacedName, BTreeSet<_>> = BTreeMap::new();
+        for route in self.routes.values() {
+            for parent in &route.parents {
+                let RouteParent::Listener { gateway, .. } = parent else {
+                    continue;
+                };
+
+                let backends = route.rules.iter().flat_map(|rule| &rule.backends);
+                let services = backends
+                    .filter(|backend| backend.weight > 0)
+                    .map(|backend| backend.port.as_ref().map(|port| &port.service));
+                by_gateway.entry(gateway).or_default().extend(services);
+            }
+        }
+
+        let with_service_name = |(name, backends): (&NamespacedName, _)| {
+            let service = &self.gateways.get(name)?.service;
+            Some((
+                NamespacedName::new(name.namespace.as_str(), service).ok()?,
+                backends,
+            ))
+        };
+        by_gateway
+            .into_iter()
+            .filter_map(with_service_name)
+            .collect()
+    }
+
     /// Updates the in-memory copy of a Gateway, route or certificate after its store record has
     /// changed. A `value` of `None` means that the record was deleted.
     pub(crate) fn apply(

@@ -26,6 +26,7 @@ pub(crate) mod node_ports;
 mod other_ports;
 pub(crate) mod outliers;
 pub(crate) mod per_request;
+pub(crate) mod reach;
 pub(crate) mod reserved_ports;
 pub(crate) mod slow_start;
 pub(crate) mod stale_connections;
@@ -56,6 +57,7 @@ use crate::services::failover::{Health, level};
 use crate::services::nearest_backends::Place;
 use crate::services::node_index::NodeIndex;
 use crate::services::outliers::{BackendId, CalledService};
+use crate::services::reach::ServiceReach;
 use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::SlowStart;
 use crate::services::traffic::Traffic;
@@ -189,6 +191,7 @@ impl<'a> Services<'a> {
         let mut rejected_backends = RejectedBackends::default();
         let mut failovers = BTreeMap::new();
         let mut without_backends = BTreeSet::new();
+        let mut reaches = Vec::new();
         let mut node_index = NodeIndex::default();
 
         // Stop ramping up traffic (slow start) for services that do not fit into the maps. Nothing
@@ -226,6 +229,7 @@ impl<'a> Services<'a> {
             if has_no_backends(service, &service_specs) {
                 without_backends.insert(name.clone());
             }
+            reaches.push((name, ServiceReach::new(&candidates, &service_specs)));
             all_specs.extend(service_specs);
             let ranges = service.external.source_ranges.iter();
             sources.extend(ranges.map(|range| SourceKey::new(settings.service, cidr_key(*range))));
@@ -246,6 +250,9 @@ impl<'a> Services<'a> {
         let mut in_maps = ServicesInMaps::new(services, self.reserved, ids, node_index, free_room);
         in_maps.failovers = failovers;
         in_maps.without_backends = without_backends;
+        for (name, reach) in reaches {
+            in_maps.set_reach(name, reach);
+        }
         (all_specs, sources, problems, in_maps)
     }
 

@@ -2,7 +2,6 @@
 
 use landbridge_api::bgp::bgp_server::Bgp;
 use landbridge_api::bgp::{ListRoutesRequest, ListRoutesResponse, Route};
-use landbridge_bgp::Preference;
 use landbridge_daemon::latest;
 use tokio::sync::watch;
 use tonic::{Request, Response, Status};
@@ -29,8 +28,8 @@ impl Bgp for BgpService {
                 router: announced.router,
                 prefix: announced.prefix.to_string(),
                 origin: announced.route.origin.to_string(),
-                is_last_resort: preference == Preference::LastResort,
-                is_fallback: preference == Preference::Fallback,
+                preference: preference.name().to_owned(),
+                weight: announced.route.weight,
                 communities: communities.iter().map(ToString::to_string).collect(),
                 local_preference: attributes.local_preference,
             }

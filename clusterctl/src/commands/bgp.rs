@@ -93,12 +93,7 @@ fn listing(routes: &[Route]) -> anyhow::Result<Listing> {
     );
 
     for route in routes {
-        let preference = match route.local_preference {
-            _ if route.is_last_resort => "last resort".to_owned(),
-            _ if route.is_fallback => "fallback".to_owned(),
-            Some(preference) => preference.to_string(),
-            None => "normal".to_owned(),
-        };
+        let preference = preference_cell(route);
         let communities = if route.communities.is_empty() {
             "-".to_owned()
         } else {
@@ -115,4 +110,23 @@ fn listing(routes: &[Route]) -> anyhow::Result<Listing> {
         list.push(&route.prefix, route, cells.map(|cell| escaped(cell)).into())?;
     }
     Ok(list)
+}
+
+/// Formats a route's preference, such as `normal, 30.0 % of the traffic`.
+fn preference_cell(route: &Route) -> String {
+    if route.preference != "normal" {
+        return route.preference.clone();
+    }
+
+    let preference = match route.local_preference {
+        Some(local_preference) => local_preference.to_string(),
+        None => route.preference.clone(),
+    };
+    match route.weight {
+        Some(millionths) => {
+            let percent = f64::from(millionths) / 10_000.0;
+            format!("{preference}, {percent:.1} % of the traffic")
+        }
+        None => preference,
+    }
 }

@@ -9,7 +9,7 @@ use netgauze_iana::address_family::AddressType;
 use proptest::prelude::*;
 
 use super::*;
-use crate::Preference::{Fallback, LastResort, Normal};
+use crate::Preference::{Fallback, Forwarding, LastResort, Normal, Unhealthy};
 use crate::fuzz::{LOCAL_END, plain_routes, settings, take_messages};
 
 const ROUTER_ASN: u16 = 65_000;
@@ -266,11 +266,15 @@ fn a_route_with_a_lower_preference_loses_against_other_nodes_on_ebgp_and_ibgp() 
     let community = Community::Standard(7);
     let cases = [
         (ROUTER_ASN, Normal, 1, None),
-        (ROUTER_ASN, Fallback, 4, None),
-        (ROUTER_ASN, LastResort, 7, None),
+        (ROUTER_ASN, Forwarding, 4, None),
+        (ROUTER_ASN, Fallback, 7, None),
+        (ROUTER_ASN, LastResort, 10, None),
+        (ROUTER_ASN, Unhealthy, 13, None),
         (64_512, Normal, 0, Some(150)),
-        (64_512, Fallback, 0, Some(1)),
-        (64_512, LastResort, 0, Some(0)),
+        (64_512, Forwarding, 0, Some(3)),
+        (64_512, Fallback, 0, Some(2)),
+        (64_512, LastResort, 0, Some(1)),
+        (64_512, Unhealthy, 0, Some(0)),
     ];
 
     for (router_asn, preference, path_len, local_preference) in cases {
@@ -290,7 +294,7 @@ fn a_route_with_a_lower_preference_loses_against_other_nodes_on_ebgp_and_ibgp() 
             assert!(route.communities.contains(&community));
             assert_eq!(
                 route.communities.contains(&Community::GRACEFUL_SHUTDOWN),
-                preference == LastResort
+                preference <= LastResort
             );
         }
     }
@@ -326,7 +330,8 @@ fn the_most_communities_fit_beside_the_most_prefixes() {
     let mut routes = plain_routes((0..1000).flat_map(numbered_prefixes));
     for route in routes.values_mut() {
         route.attributes = attributes.clone();
-        route.preference = LastResort;
+        route.preference = Unhealthy;
+        route.weight = Some(1);
     }
 
     let mut router = Router::connect(&RouterOpen::of_asn(ROUTER_ASN), routes);

@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 use ipnet::{Ipv4Net, Ipv6Net};
 use landbridge_kvstore_schema::{Community, IpPrefix, RouteAttributes};
 use netgauze_bgp_pkt::BgpMessage;
-use netgauze_bgp_pkt::community::{self, LargeCommunity};
+use netgauze_bgp_pkt::community::{
+    self, ExtendedCommunity, LargeCommunity, TransitiveTwoOctetExtendedCommunity,
+};
 use netgauze_bgp_pkt::nlri::{Ipv4Unicast, Ipv4UnicastAddress, Ipv6Unicast, Ipv6UnicastAddress};
 use netgauze_bgp_pkt::path_attribute::{
-    As2PathSegment, As4PathSegment, AsPath, AsPathSegmentType, Communities, LargeCommunities,
-    LocalPreference, MpReach, MpUnreach, NextHop, Origin, PathAttribute, PathAttributeValue,
+    As2PathSegment, As4PathSegment, AsPath, AsPathSegmentType, Communities, ExtendedCommunities,
+    LargeCommunities, LocalPreference, MpReach, MpUnreach, NextHop, Origin, PathAttribute,
+    PathAttributeValue,
 };
 use netgauze_bgp_pkt::update::BgpUpdateMessage;
 
@@ -29,6 +32,7 @@ const DEFAULT_LOCAL_PREFERENCE: u32 = 100;
 struct Path<'a> {
     attributes: &'a RouteAttributes,
     preference: Preference,
+    weight: Option<u32>,
 }
 
 impl<'a> Path<'a> {
@@ -36,6 +40,7 @@ impl<'a> Path<'a> {
         Self {
             attributes: &route.attributes,
             preference: route.preference,
+            weight: route.weight,
         }
     }
 
@@ -44,17 +49,22 @@ impl<'a> Path<'a> {
     const fn external_len(self) -> usize {
         match self.preference {
             Preference::Normal => 1,
-            Preference::Fallback => 4,
-            Preference::LastResort => 7,
+            Preference::Forwarding => 4,
+            Preference::Fallback => 7,
+            Preference::LastResort => 10,
+            Preference::Unhealthy => 13,
         }
     }
 
     fn local_preference(self) -> u32 {
         let configured = self.attributes.local_preference;
         match self.preference {
-            Preference::Normal => configured.unwrap_or(DEFAULT_LOCAL_PREFERENCE),
-            Preference::Fallback => 1,
-            Preference::LastResort => 0,
+            // A lower value would lose against the routes of worse nodes.
+            Preference::Normal => configured.unwrap_or(DEFAULT_LOCAL_PREFERENCE).max(4),
+            Preference::Forwarding => 3,
+            Preference::Fallback => 2,
+            Preference::LastResort => 1,
+            Preference::Unhealthy => 0,
         }
     }
 }
@@ -193,7 +203,7 @@ impl UpdateWriter<'_> {
             attributes.push(well_known(PathAttributeValue::LocalPreference(preference)));
         }
 
-        attributes.extend(community_attributes(path));
+        attributes.extend(community_attributes(path, self.local_asn));
         attributes
     }
 
@@ -213,7 +223,7 @@ impl UpdateWriter<'_> {
     }
 }
 
-fn community_attributes(path: Path<'_>) -> Vec<PathAttribute> {
+fn community_attributes(path: Path<'_>, local_asn: u32) -> Vec<PathAttribute> {
     let configured = path.attributes.communities.iter().copied();
     let mut communities: Vec<_> = configured.take(RouteAttributes::MAX_COMMUNITIES).collect();
     if let Some(community) = path.preference.community()
@@ -239,11 +249,36 @@ fn community_attributes(path: Path<'_>) -> Vec<PathAttribute> {
         let value = PathAttributeValue::Communities(Communities::new(standard));
         attributes.push(optional_transitive(value));
     }
+    if let Some(weight) = path.weight {
+        let communities = ExtendedCommunities::new([link_bandwidth(local_asn, weight)]);
+        attributes.push(optional_transitive(
+            PathAttributeValue::ExtendedCommunities(communities),
+        ));
+    }
     if !large.is_empty() {
         let value = PathAttributeValue::LargeCommunities(LargeCommunities::new(large));
         attributes.push(optional_transitive(value));
     }
     attributes
+}
+
+/// Returns a link bandwidth community with `weight` as its bytes per second
+/// (draft-ietf-idr-link-bandwidth). It is the transitive form, because FRR 10 ignores the other one.
+fn link_bandwidth(local_asn: u32, weight: u32) -> ExtendedCommunity {
+    const SUB_TYPE: u8 = 4;
+    /// Stands in for an AS number that does not fit into two bytes (RFC 6793).
+    const AS_TRANS: u16 = 23_456;
+
+    #[expect(
+        clippy::cast_precision_loss,
+        reason = "routers need only the ratio of weights"
+    )]
+    let bytes_per_second = weight as f32;
+    ExtendedCommunity::TransitiveTwoOctet(TransitiveTwoOctetExtendedCommunity::Unassigned {
+        sub_type: SUB_TYPE,
+        global_admin: u16::try_from(local_asn).unwrap_or(AS_TRANS),
+        local_admin: bytes_per_second.to_bits(),
+    })
 }
 
 const VALID_FLAGS: &str = "the flags are those that the RFC of the attribute requires";

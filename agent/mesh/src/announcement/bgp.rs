@@ -11,6 +11,7 @@
 //! The same holds for a shared address if the node cannot serve all of its services.
 //!
 //! A node that is excluded from load balancers is a fallback: it gets the traffic before a drained node does.
+//! Health and weights can [lower the preference](super::anycast) of global services and Gateways.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,6 +31,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::announcing_node::Gateways;
+use super::anycast::{AddressHealth, ServiceHealth};
 use crate::names::NodeRef;
 use crate::policy::hash;
 use crate::services::Services;
@@ -58,6 +60,15 @@ pub(crate) struct ServedService<'a> {
     routable: &'a RoutableService,
     /// `None` if the node cannot serve the service.
     preference: Option<Preference>,
+    health: ServiceHealth,
+}
+
+/// How well a node serves all services of an address.
+#[derive(Clone, Copy)]
+struct ServedAddress {
+    /// What the state of the node allows.
+    preference: Preference,
+    health: AddressHealth,
 }
 
 impl BgpConfig {
@@ -285,43 +296,53 @@ impl Speaker<'_> {
 
     /// Returns the routes that one entry of an advertisement asks this node to announce.
     fn routes_of(&self, entry: &BgpAdvertisementEntry) -> Vec<(IpPrefix, Route)> {
-        let route = |origin, preference| Route {
+        let route = |origin, preference, weight| Route {
             attributes: entry.attributes.clone(),
             preference,
+            weight,
             origin,
         };
 
         if entry.addresses == AdvertisedAddresses::PodCidrs {
             let cidrs = self.pod_cidrs.iter();
             return cidrs
-                .map(|cidr| (*cidr, route(RouteOrigin::PodCidr, Preference::Normal)))
+                .map(|cidr| (*cidr, route(RouteOrigin::PodCidr, Preference::Normal, None)))
                 .collect();
         }
 
-        let preferences = self.preferences_by_address();
+        let served_addresses = self.served_addresses();
         let mut routes = Vec::new();
         for service in &self.services {
             for address in service.selected_by(&entry.addresses).into_iter().flatten() {
+                let ServedAddress { preference, health } = served_addresses[address];
+                let Some(by_health) = health.preference() else {
+                    continue;
+                };
+
                 let origin = RouteOrigin::Service(service.name.clone());
-                let route = route(origin, preferences[address]);
+                let route = route(origin, preference.min(by_health), health.weight());
                 routes.push((IpPrefix::host(*address), route));
             }
         }
         routes
     }
 
-    /// Returns the worst preference among the services of each address.
-    fn preferences_by_address(&self) -> BTreeMap<IpAddr, Preference> {
-        let mut preferences = BTreeMap::new();
+    /// Combines the services of each address. It gets the worst of their preferences.
+    fn served_addresses(&self) -> BTreeMap<IpAddr, ServedAddress> {
+        let mut addresses = BTreeMap::new();
         for service in &self.services {
             let preference = service.preference.unwrap_or(Preference::LastResort);
 
             for address in service.routable.addresses() {
-                let worst = preferences.entry(address).or_insert(preference);
-                *worst = preference.min(*worst);
+                let health = service.health.at(address);
+                let served = addresses
+                    .entry(address)
+                    .or_insert(ServedAddress { preference, health });
+                served.preference = served.preference.min(preference);
+                served.health = served.health.shared_with(health);
             }
         }
-        preferences
+        addresses
     }
 }
 
@@ -352,6 +373,7 @@ impl Services<'_> {
         services: &'a BTreeMap<NamespacedName, LocalService>,
         gateways: &Gateways<'_>,
         without_room: &BTreeSet<&NamespacedName>,
+        health_of: impl Fn(&NamespacedName, &LocalService) -> ServiceHealth,
     ) -> Vec<ServedService<'a>> {
         let is_excluded = self.is_excluded_from_load_balancers(node);
 
@@ -377,9 +399,24 @@ impl Services<'_> {
                 name,
                 routable,
                 preference: best_preference.min(self.preference_by_backends(node, service)),
+                health: health_of(name, service),
             });
         }
         served
+    }
+
+    /// Counts the nodes of this cluster whose routes routers use while all is well.
+    pub(crate) fn count_entry_nodes(&self, config: &BgpConfig) -> usize {
+        let is_entry = |node: &&NodeRef| {
+            let record = self.own.original_node(&node.node);
+            record.is_some_and(|record| config.selects_node(&record.labels))
+                && !config.is_leaving(node)
+                && !self.is_excluded_from_load_balancers(node)
+                && self.traffic.node_share(&node.cluster, &node.node) > 0
+        };
+
+        let nodes = self.topology.local_nodes().map(|node| &node.name);
+        nodes.filter(is_entry).count()
     }
 
     fn preference_by_backends(&self, node: &NodeRef, service: &LocalService) -> Option<Preference> {

@@ -397,6 +397,11 @@ impl Mesh {
         if is_gateway {
             self.note_gateway_addresses();
         }
+
+        // The backends of routes decide how the address of a Gateway is announced.
+        if let Some(changes) = &mut self.changes {
+            changes.bgp |= self.records.bgp.has_sessions();
+        }
         Ok(applied?)
     }
 

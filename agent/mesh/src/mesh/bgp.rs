@@ -1,12 +1,14 @@
 //! The BGP records of the cluster, and the plan that follows from them for this node.
 
+use std::cell::LazyCell;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use landbridge_bgp::BgpPlan;
-use landbridge_kvstore_schema::{BgpRecordKind, ObjectName};
+use landbridge_kvstore_schema::{BackendPort, BgpRecordKind, NamespacedName, ObjectName};
 
 use super::{Mesh, OtherCni};
+use crate::announcement::anycast::Anycast;
 use crate::announcement::bgp::Speaker;
 use crate::{ApplyError, Problem};
 
@@ -43,12 +45,20 @@ impl Mesh {
         });
 
         let no_peers = BTreeMap::new();
-        let services = self.service_parts(topology, &no_peers).served_services(
+        let parts = self.service_parts(topology, &no_peers);
+        let anycast = Anycast {
+            services: &parts,
+            in_maps: &self.caches.services_in_maps,
+            gateway_backends: self.records.routing.gateway_backends(),
+            node_count: LazyCell::new(|| parts.count_entry_nodes(&self.records.bgp)),
+        };
+        let services = parts.served_services(
             &node.name,
             self.records.bgp.is_leaving(&node.name),
             &self.records.services,
             &self.gateways(),
             &without_room.collect(),
+            |name, service| anycast.health_of(name, service),
         );
 
         Some(self.records.bgp.plan(&Speaker {
@@ -58,6 +68,27 @@ impl Mesh {
             pod_cidrs: record.pod_cidrs().collect(),
             services,
         }))
+    }
+
+    /// Whether the backends of a service may decide how this node announces the address of a Gateway.
+    pub(super) fn is_behind_announced_gateway(&self, service: &NamespacedName) -> bool {
+        if !self.records.bgp.has_sessions() {
+            return false;
+        }
+
+        let first_port = BackendPort {
+            service: service.clone(),
+            port: 0,
+            is_udp: false,
+        };
+        let needs = self
+            .caches
+            .route_needs
+            .get_or_init(|| self.records.routing.needs());
+        let mut backends = needs.backends.range(first_port..);
+        backends
+            .next()
+            .is_some_and(|backend| backend.service == *service)
     }
 
     /// Applies a change to the record `landbridge/local/bgp/<folder>/<name>`.

@@ -321,7 +321,11 @@ impl Mesh {
             || changes.local_health
             || changes.bgp
             || !changes.announced.is_empty()
-            || services.any(depends_on_local_backends);
+            || services.any(depends_on_local_backends)
+            || changes
+                .services
+                .iter()
+                .any(|name| self.is_behind_announced_gateway(name));
         if has_parts {
             PassScope::Parts
         } else {

@@ -10,6 +10,7 @@ use landbridge_kvstore_schema::{ExternalAccess, FailoverReport, LocalService, Na
 use super::{Services, failover, first_id, has_no_backends, next_id, settings_of, take_room};
 use crate::services::frontends::{self, frontends_of};
 use crate::services::node_index::NodeIndex;
+use crate::services::reach::ServiceReach;
 use crate::services::reserved_ports::ReservedPorts;
 use crate::services::slow_start::SlowStart;
 use crate::{MapLimits, NodeRef, ServiceSpec};
@@ -37,6 +38,8 @@ pub(crate) struct ServicesInMaps {
     pub(crate) failovers: BTreeMap<NamespacedName, FailoverReport>,
     /// Global services that refuse connections, because no cluster has a backend.
     pub(crate) without_backends: BTreeSet<NamespacedName>,
+    /// The reach of each service for which it is not [`ServiceReach::BEST`].
+    poor_reaches: BTreeMap<NamespacedName, ServiceReach>,
 }
 
 /// The recomputed frontends of the changed services, as returned by
@@ -102,6 +105,22 @@ impl ServicesInMaps {
         &self.ids
     }
 
+    /// Returns where the connections of a service go, or `None` if there is no such service.
+    pub(crate) fn reach(&self, name: &NamespacedName) -> Option<ServiceReach> {
+        let poor_reach = self.poor_reaches.get(name).copied();
+        self.ids
+            .contains_key(name)
+            .then(|| poor_reach.unwrap_or(ServiceReach::BEST))
+    }
+
+    pub(super) fn set_reach(&mut self, name: &NamespacedName, reach: ServiceReach) {
+        if reach == ServiceReach::BEST {
+            self.poor_reaches.remove(name);
+        } else {
+            self.poor_reaches.insert(name.clone(), reach);
+        }
+    }
+
     /// Returns the services with a backend on `node`, and rarely some more.
     pub(crate) fn services_on(
         &self,
@@ -161,6 +180,7 @@ impl ServicesInMaps {
 
         self.failovers.remove(name);
         self.without_backends.remove(name);
+        self.poor_reaches.remove(name);
         Some(())
     }
 
@@ -315,6 +335,7 @@ impl Services<'_> {
         if has_no_backends(service, &new_specs) {
             in_maps.without_backends.insert(name.clone());
         }
+        in_maps.set_reach(name, ServiceReach::new(&candidates, &new_specs));
         changes.frontends.extend(new_specs);
         Some(())
     }

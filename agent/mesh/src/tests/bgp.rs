@@ -1,5 +1,7 @@
 //! Which BGP sessions node a1 has, and which routes it announces in them.
 
+mod anycast;
+
 use std::collections::BTreeMap;
 
 use landbridge_bgp::{BgpPlan, Preference};
@@ -153,6 +155,7 @@ fn prefixes(plan: &BgpPlan) -> Vec<String> {
             Preference::Normal => prefix.to_string(),
             Preference::Fallback => format!("{prefix}~"),
             Preference::LastResort => format!("{prefix}?"),
+            Preference::Forwarding | Preference::Unhealthy => panic!("{route:?}"),
         })
         .collect()
 }

@@ -109,7 +109,7 @@ fn describe(external: &ExternalAddress, bgp: Option<BgpAnswer>) -> Step {
             unannounced(),
             Some(
                 "let a CiliumBGPAdvertisement select the service; with externalTrafficPolicy: Local, \
-                 it also needs a backend on a node with a BGP session",
+                 it also needs a backend on a node with a BGP session, and a global service needs a backend in any cluster",
             ),
         ),
     };
