@@ -119,7 +119,7 @@ impl Services<'_> {
             let is_gateway = services
                 .iter()
                 .any(|(name, _)| gateways.services.contains(name));
-            let candidates = self.common_candidates(&services);
+            let candidates = self.common_candidates(&services, gateways);
             let owner = best_node(&candidates, address, |_| true);
             let standby = if is_gateway {
                 best_node(&candidates, address, has_agent)
@@ -157,14 +157,15 @@ impl Services<'_> {
     fn common_candidates(
         &self,
         services: &[(&NamespacedName, &LocalService)],
+        gateways: &Gateways<'_>,
     ) -> Vec<(&NodeRef, Rank)> {
         if let [(name, service)] = services {
-            return self.candidates_for_addresses(name, service);
+            return self.candidates_for_addresses(name, service, gateways);
         }
 
         let mut ranks: BTreeMap<&NodeRef, Rank> = BTreeMap::new();
         for (name, service) in services {
-            for (node, rank) in self.candidates_for_addresses(name, service) {
+            for (node, rank) in self.candidates_for_addresses(name, service, gateways) {
                 let common_rank = ranks.entry(node).or_insert(Rank {
                     unserved_count: services.len(),
                     ..rank
@@ -178,15 +179,17 @@ impl Services<'_> {
     }
 
     /// Returns the nodes that may announce the load balancer addresses of a service, and how well
-    /// each is suited to do so. With `externalTrafficPolicy: Local`, only nodes that run a backend
-    /// are eligible.
+    /// each is suited to do so. With `externalTrafficPolicy: Local`, and for a Gateway, only nodes
+    /// that run a backend are eligible.
     fn candidates_for_addresses(
         &self,
         name: &NamespacedName,
         service: &LocalService,
+        gateways: &Gateways<'_>,
     ) -> Vec<(&NodeRef, Rank)> {
-        let backends =
-            (service.external.traffic == TrafficPolicy::Local).then(|| self.backend_nodes(service));
+        let needs_backend =
+            service.external.traffic == TrafficPolicy::Local || gateways.services.contains(name);
+        let backends = needs_backend.then(|| self.backend_nodes(service));
         let nodes = self
             .topology
             .local_nodes()

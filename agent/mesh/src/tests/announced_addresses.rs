@@ -336,6 +336,35 @@ fn drained_and_excluded_nodes_come_last() {
 }
 
 #[test]
+fn only_a_node_with_a_proxy_is_chosen_for_a_gateway_whatever_its_traffic_policy() {
+    let gateway = Gateway {
+        service: "web".to_owned(),
+        ..Gateway::default()
+    };
+    let gateway = (
+        RoutingKey::Gateway(named("shop/door")).to_string(),
+        gateway.encode(),
+    );
+    let addresses: BTreeSet<_> = (1..=20)
+        .map(|host| ip(&format!("192.0.2.{host}")))
+        .collect();
+    let proxies = [("10.1.1.7", ready_backend(&[HTTP]))];
+
+    for traffic in [TrafficPolicy::Local, TrafficPolicy::Cluster] {
+        let mut mesh = mesh_with_nodes([
+            gateway.clone(),
+            service(addresses.clone(), traffic, &proxies),
+        ]);
+        mesh.set_endpoints([(ip("10.1.1.7"), endpoint("shop/door.gateway.a1", 7))].into());
+        mesh.desired();
+
+        let claims = mesh.announced_here().unwrap();
+        let owned = claims.values().filter(|kind| **kind == ClaimKind::Gateway);
+        assert_eq!(owned.count(), addresses.len(), "{traffic:?}");
+    }
+}
+
+#[test]
 fn an_address_of_another_machine_is_a_problem() {
     let mut mesh = mesh_with_nodes([]);
     let conflict = AddressConflict::InUse([2, 0, 0, 0, 0, 0xaf]);

@@ -17,6 +17,7 @@ use landbridge_kvstore_schema::{AddressRange, IpPrefix, NamespacedName, TrafficP
 use super::allocator::Item as _;
 use super::released::Released;
 use crate::model::annotations::{SHARING_KEY, SHARING_NAMESPACES};
+use crate::model::gateway::SERVICE_LABEL;
 use crate::model::load_balancer_pool::{AddressPools, Pool};
 use crate::model::shared_pool::{Reserved, SharedPool};
 use crate::model::{LoadBalancer, Objects, Service};
@@ -168,6 +169,12 @@ impl Client<'_> {
         });
         if let Some(port) = common_port {
             return Err(format!("both have port {} {}", port.port, port.protocol));
+        }
+
+        // A node stops announcing the address of a Gateway while its proxy is down.
+        let is_gateway = |service: &Service| service.labels.contains_key(SERVICE_LABEL);
+        if is_gateway(own_service) || is_gateway(other_service) {
+            return Err("a Gateway needs an address of its own".to_owned());
         }
 
         // One node receives the traffic for both services, so it needs a backend of both.

@@ -7,7 +7,7 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
-    self as schema, NamespacedName, ObjectName, Protocol, RateLimits, TopologyHints,
+    self as schema, ForwardingMode, NamespacedName, ObjectName, Protocol, RateLimits, TopologyHints,
 };
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
@@ -15,7 +15,7 @@ use sha2::{Digest as _, Sha256};
 use super::status::{Fault, Status, condition};
 use super::types::Gateway;
 use super::{GROUP, MAX_NAME_LEN, SERVICE_ACCOUNT};
-use crate::model::annotations::REQUESTED_ADDRESSES;
+use crate::model::annotations::{FORWARDING_MODE, REQUESTED_ADDRESSES};
 use crate::model::{Endpoint, EndpointSlice, Kind, Pod, Readiness, Service};
 
 /// The name prefix of a Gateway's Service.
@@ -79,7 +79,8 @@ impl PlannedGateway {
     }
 
     /// Returns the manifest of the Gateway's Service. Traffic is served by the node that receives it,
-    /// which preserves the client IP.
+    /// which preserves the client IP. Direct server return preserves it too, so a Gateway that asks for
+    /// it may use the proxy of any node, and keeps a connection that a router moves.
     pub fn service(&self) -> Value {
         let Gateway {
             name,
@@ -97,6 +98,10 @@ impl PlannedGateway {
         if !requested_ips.is_empty() {
             annotations.insert(REQUESTED_ADDRESSES[0].to_owned(), requested_ips.join(","));
         }
+
+        let mode = annotations.get(FORWARDING_MODE).map(|text| text.parse());
+        let has_dsr = mode == Some(Ok(ForwardingMode::Dsr));
+        let traffic_policy = if has_dsr { "Cluster" } else { "Local" };
 
         let ports = self.ports.iter().map(|&(port, protocol)| {
             let name = port_name(port, protocol);
@@ -121,7 +126,7 @@ impl PlannedGateway {
             },
             "spec": {
                 "type": "LoadBalancer",
-                "externalTrafficPolicy": "Local",
+                "externalTrafficPolicy": traffic_policy,
                 "ipFamilyPolicy": "PreferDualStack",
                 "ports": ports.collect::<Vec<_>>(),
             },
