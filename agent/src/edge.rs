@@ -93,6 +93,7 @@ pub(crate) fn start(
     node.report.add(move |report| {
         report.edge.needs_xdp = args.acceleration == Acceleration::Native;
         report.edge.forwarding_mode = args.forwarding_mode;
+        report.edge.dsr_clusters = args.dsr_clusters.iter().cloned().collect();
     });
 
     let prefilter_map = datapath

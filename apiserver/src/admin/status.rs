@@ -8,6 +8,7 @@
 //! Only `collect` and its helpers do I/O. The response and its list of problems are computed from
 //! the collected snapshot.
 
+mod anycast;
 pub(super) mod collect;
 mod crashes;
 pub(super) mod details;
@@ -92,6 +93,8 @@ fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> GetStatusRe
         service_health: service_health::service_health(&snapshot.reports),
         encryption: snapshot.encryption.name().to_owned(),
         warnings,
+        routed_services: anycast::routed_services(snapshot),
+        dsr_clusters: anycast::dsr_clusters(snapshot),
         ..GetStatusResponse::default()
     };
     response.set_problems(problems);

@@ -1,5 +1,6 @@
 //! `clusterctl status`: shows at a glance whether all clusters are healthy, and what to do if not.
 
+mod anycast;
 mod bgp;
 mod edge;
 mod links;
@@ -68,6 +69,9 @@ struct Report<'a> {
     kind: &'static str,
     clusters: &'a [GetStatusResponse],
     unreachable: &'a [Unreachable],
+    /// The warnings that follow from comparing the clusters.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    warnings: Vec<String>,
 }
 
 impl StatusArgs {
@@ -121,6 +125,7 @@ fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
         kind: "MeshStatus",
         clusters,
         unreachable,
+        warnings: anycast::warnings(clusters),
     };
     if let Some(text) = format.document(&report)? {
         return Ok(text);
@@ -327,6 +332,10 @@ fn warning_lines(answers: &Answers) -> Vec<String> {
             "{} service {service} has no healthy backends: {command}",
             Mark::Warning
         ));
+    }
+
+    for warning in anycast::warnings(&answers.clusters) {
+        lines.push(format!("{} {}", Mark::Warning, escaped(&warning)));
     }
 
     lines.extend(answers.clusters.iter().flat_map(warnings_of));

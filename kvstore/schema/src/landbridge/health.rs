@@ -192,6 +192,9 @@ pub struct EdgeReport {
     /// How the node forwards external traffic to backends on other nodes, for example with SNAT,
     /// unless a service's annotation selects another mode.
     pub forwarding_mode: ForwardingMode,
+    /// The other clusters with which the node uses direct server return.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub dsr_clusters: BTreeSet<ClusterName>,
     /// Whether the network forwards packets that the node sends with a source address other than
     /// its own, as direct server return requires. `None` if this has not been tested.
     pub has_return_path: Option<bool>,
