@@ -1,6 +1,7 @@
 //! The nodes of cluster a announce a service to a real router. A node of cluster b, which is not
 //! connected, is the external client.
 
+mod anycast;
 mod clients;
 
 use std::collections::BTreeSet;
@@ -282,6 +283,7 @@ mod full {
 
     use landbridge_lab::Impairment;
 
+    use super::clients::assert_few_are_broken;
     use super::*;
 
     /// At 50 connections per second, this outlasts BFD's detection time and the shortest hold time.
@@ -380,15 +382,6 @@ mod full {
             self.expect_routes_to(&NODES);
             self.expect("status a", "BFD found the path to the router dead");
         }
-    }
-
-    #[track_caller]
-    fn assert_few_are_broken<'a>(connections: impl Iterator<Item = &'a OpenConnection>) {
-        let results: Vec<_> = connections.map(OpenConnection::works).collect();
-        let broken = results.iter().filter(|works| !**works).count();
-
-        println!("{broken} of {} open connections are broken", results.len());
-        assert!(broken * 50 <= results.len());
     }
 
     #[test]

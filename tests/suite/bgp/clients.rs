@@ -135,3 +135,14 @@ impl Drop for NewConnections {
         }
     }
 }
+
+/// Asserts that at most 2 % of the connections no longer work.
+#[track_caller]
+pub(super) fn assert_few_are_broken<'a>(connections: impl Iterator<Item = &'a OpenConnection>) {
+    let results: Vec<_> = connections.map(OpenConnection::works).collect();
+    let broken = results.iter().filter(|works| !**works).count();
+
+    println!("{broken} of {} open connections are broken", results.len());
+    assert!(!results.is_empty());
+    assert!(broken * 50 <= results.len());
+}
