@@ -211,7 +211,7 @@ groups:
           command: clusterctl explain M0305
           runbook: docs/alerts.md#landbridgemapnearlyfull
       - alert: LandbridgeMapFull
-        expr: increase(landbridge_agent_map_rejected_entries_total[10m]) > 0 or landbridge_agent_map_full == 1
+        expr: landbridge_agent_map_full == 1 or increase(landbridge_agent_map_rejected_entries_total[10m]) > 0
         labels: {severity: critical}
         annotations:
           summary: The BPF map {{ $labels.map }} of {{ $labels.instance }} is full, and entries are missing
