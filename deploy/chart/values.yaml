@@ -235,6 +235,8 @@ bpf:
     # Mount the BPF filesystem on nodes that lack it, with a privileged init container. systemd and
     # Talos mount it themselves, but the nodes of kind do not
     enabled: false
+  # Let external clients reach all services at their cluster IPs, which BGP can then announce
+  lbExternalClusterIP: false
   # Maximum BPF map sizes by map name, such as `{policy: 524288}`. See the agent's `--map-size`
   mapSizes: {}
   # Maximum size of the `services` and `backends` maps; 0 uses the default

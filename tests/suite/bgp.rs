@@ -1,6 +1,7 @@
 //! The nodes of cluster a announce a service to a real router. A node of cluster b, which is not
 //! connected, is the external client.
 
+mod advertisements;
 mod anycast;
 mod clients;
 

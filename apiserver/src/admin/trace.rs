@@ -126,9 +126,10 @@ impl TraceService {
         let external = LocalService::decode(&record.key, &record.value)?.external;
         let for_l2: BTreeSet<_> = external.l2_addresses().collect();
         let routable = external.routable.unwrap_or_default();
+        let addresses = external.addresses.iter().chain(&routable.cluster_ips);
         let routable: BTreeSet<_> = routable.addresses().collect();
 
-        let addresses = external.addresses.iter().map(|address| ExternalAddress {
+        let addresses = addresses.map(|address| ExternalAddress {
             address: address.to_string(),
             allows_l2: for_l2.contains(address),
             allows_bgp: routable.contains(address),

@@ -135,6 +135,13 @@ pub struct NetworkArgs {
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     pub external_ip_cidr: Vec<IpPrefix>,
 
+    /// Whether external clients reach services at their cluster IPs
+    ///
+    /// This opens all services to every host that can route the service CIDR to a node. BGP announces
+    /// cluster IPs only with this flag.
+    #[arg(long, action = clap::ArgAction::Set, default_value_t = false, value_name = "BOOL")]
+    pub external_cluster_ips: bool,
+
     /// Whether to encrypt pod traffic between the nodes of this cluster with WireGuard
     ///
     /// Encryption between clusters is configured with `clusterctl connect`.
@@ -314,6 +321,7 @@ impl ClusterSettings {
             external_ips: ExternalIps {
                 is_enabled: network.external_ips,
                 cidrs: network.external_ip_cidr,
+                includes_cluster_ips: network.external_cluster_ips,
                 ..ExternalIps::default()
             },
             default_algorithm: network.load_balancer_algorithm,

@@ -164,6 +164,7 @@ impl<'a> ServiceBackends<'a> {
             is_enabled,
             cidrs,
             kubernetes_api,
+            ..
         } = &facts.external_ips;
         self.declared_addresses().filter_map(move |address| {
             let mut frontends = self.service.ports.iter().map(|port| (address, port.port.get()).into());
@@ -226,6 +227,7 @@ impl<'a> ServiceBackends<'a> {
         for (address, _) in self.refused_external_ips(facts, pools) {
             external.addresses.remove(&address);
         }
+        external.serves_cluster_ips = facts.external_ips.includes_cluster_ips;
 
         let mut balance = self.balance.clone();
         if !self.service.has_algorithm {

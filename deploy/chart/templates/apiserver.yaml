@@ -267,6 +267,9 @@ spec:
             {{- end }}
             - {name: LANDBRIDGE_APISERVER_ENCRYPTION, value: {{ .Values.encryption.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_EXTERNAL_IPS, value: {{ .Values.externalIPs.enabled | quote }}}
+            {{- if .Values.bpf.lbExternalClusterIP }}
+            - {name: LANDBRIDGE_APISERVER_EXTERNAL_CLUSTER_IPS, value: "true"}
+            {{- end }}
             {{- if .Values.externalIPs.cidrs }}
             - {name: LANDBRIDGE_APISERVER_EXTERNAL_IP_CIDR, value: {{ join "," .Values.externalIPs.cidrs | quote }}}
             {{- end }}

@@ -58,8 +58,10 @@ pub(crate) struct Speaker<'a> {
 pub(crate) struct ServedService<'a> {
     name: &'a NamespacedName,
     routable: &'a RoutableService,
-    /// `None` if the node cannot serve the service.
+    /// The preference of the external addresses, or `None` if the node cannot serve them.
     preference: Option<Preference>,
+    /// The same for the cluster IPs, which have their own traffic policy.
+    cluster_ip_preference: Option<Preference>,
     health: ServiceHealth,
 }
 
@@ -313,15 +315,15 @@ impl Speaker<'_> {
         let served_addresses = self.served_addresses();
         let mut routes = Vec::new();
         for service in &self.services {
-            for address in service.selected_by(&entry.addresses).into_iter().flatten() {
-                let ServedAddress { preference, health } = served_addresses[address];
+            for address in service.selected_by(&entry.addresses) {
+                let ServedAddress { preference, health } = served_addresses[&address];
                 let Some(by_health) = health.preference() else {
                     continue;
                 };
 
                 let origin = RouteOrigin::Service(service.name.clone());
                 let route = route(origin, preference.min(by_health), health.weight());
-                routes.push((IpPrefix::host(*address), route));
+                routes.push((IpPrefix::host(address), route));
             }
         }
         routes
@@ -331,9 +333,9 @@ impl Speaker<'_> {
     fn served_addresses(&self) -> BTreeMap<IpAddr, ServedAddress> {
         let mut addresses = BTreeMap::new();
         for service in &self.services {
-            let preference = service.preference.unwrap_or(Preference::LastResort);
-
             for address in service.routable.addresses() {
+                let preference = service.preference_at(address);
+                let preference = preference.unwrap_or(Preference::LastResort);
                 let health = service.health.at(address);
                 let served = addresses
                     .entry(address)
@@ -348,18 +350,32 @@ impl Speaker<'_> {
 
 impl ServedService<'_> {
     /// Returns the addresses that `advertised` selects, unless this node cannot serve them.
-    fn selected_by(&self, advertised: &AdvertisedAddresses) -> Option<&BTreeSet<IpAddr>> {
+    fn selected_by(&self, advertised: &AdvertisedAddresses) -> Vec<IpAddr> {
         let routable = self.routable;
         let (selector, addresses) = match advertised {
-            AdvertisedAddresses::PodCidrs => return None,
+            AdvertisedAddresses::PodCidrs => return Vec::new(),
             AdvertisedAddresses::LoadBalancerIps(selector) => {
                 (selector, &routable.load_balancer_ips)
             }
             AdvertisedAddresses::ExternalIps(selector) => (selector, &routable.external_ips),
+            AdvertisedAddresses::ClusterIps(selector) => (selector, &routable.cluster_ips),
         };
+        if !selector.selects_object(&routable.labels) {
+            return Vec::new();
+        }
 
-        let is_announced = self.preference.is_some() && selector.selects_object(&routable.labels);
-        is_announced.then_some(addresses)
+        let addresses = addresses.iter().copied();
+        addresses
+            .filter(|address| self.preference_at(*address).is_some())
+            .collect()
+    }
+
+    fn preference_at(&self, address: IpAddr) -> Option<Preference> {
+        if self.routable.cluster_ips.contains(&address) {
+            self.cluster_ip_preference
+        } else {
+            self.preference
+        }
     }
 }
 
@@ -395,10 +411,13 @@ impl Services<'_> {
                 Some(Preference::Normal)
             };
 
+            let preference_with =
+                |policy| best_preference.min(self.preference_by_backends(node, service, policy));
             served.push(ServedService {
                 name,
                 routable,
-                preference: best_preference.min(self.preference_by_backends(node, service)),
+                preference: preference_with(service.external.traffic),
+                cluster_ip_preference: preference_with(service.traffic),
                 health: health_of(name, service),
             });
         }
@@ -419,8 +438,13 @@ impl Services<'_> {
         nodes.filter(is_entry).count()
     }
 
-    fn preference_by_backends(&self, node: &NodeRef, service: &LocalService) -> Option<Preference> {
-        if service.external.traffic == TrafficPolicy::Cluster {
+    fn preference_by_backends(
+        &self,
+        node: &NodeRef,
+        service: &LocalService,
+        policy: TrafficPolicy,
+    ) -> Option<Preference> {
+        if policy == TrafficPolicy::Cluster {
             return Some(Preference::Normal);
         }
 

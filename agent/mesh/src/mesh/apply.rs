@@ -6,8 +6,9 @@ use std::sync::Arc;
 use landbridge_kvstore_schema::{
     Canary, ClientTraffic, ClusterConfig, ClusterId, ClusterName, Drains, Epoch, GatewayLease,
     IpOrPrefix, KeyError, Keyspace, Kind, LandbridgeKey, LandbridgeRecord, Layout, LocalPod,
-    NamespacedName, NumericIdentity, ObjectName, PartialCopy, RecordName, RetiredKeys, RoutingKey,
-    ServiceCidrs, TrustBundle, cluster_of_config_key, cluster_of_lost_cache_key,
+    LocalService, NamespacedName, NumericIdentity, ObjectName, PartialCopy, RecordName,
+    RetiredKeys, RoutingKey, ServiceCidrs, TrustBundle, cluster_of_config_key,
+    cluster_of_lost_cache_key,
 };
 
 use super::hosts::KUBERNETES_API;
@@ -460,9 +461,14 @@ impl Mesh {
             self.caches.next_topology.take();
         }
 
-        let old_external_ips = old_service.map(|service| &service.external.addresses);
-        let new_external_ips = new_service.map(|service| &service.external.addresses);
-        self.are_external_ranges_changed |= new_external_ips != old_external_ips;
+        let external_ips = |service: Option<&LocalService>| {
+            service.map(|service| {
+                let addresses = service.external.addresses.iter();
+                let addresses = addresses.chain(service.external_cluster_ips());
+                addresses.copied().collect::<Vec<_>>()
+            })
+        };
+        self.are_external_ranges_changed |= external_ips(new_service) != external_ips(old_service);
 
         self.note_service(name, old_service);
         self.note_local_service(name);

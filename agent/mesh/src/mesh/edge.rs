@@ -40,11 +40,10 @@ impl Mesh {
 
     /// Returns the addresses that routers may send to this node for services: the load balancer pool, and all external addresses.
     pub fn external_ranges(&self) -> BTreeSet<CidrKey> {
-        let addresses = self
-            .records
-            .services
-            .values()
+        let services = || self.records.services.values();
+        let addresses = services()
             .flat_map(|service| &service.external.addresses)
+            .chain(services().flat_map(LocalService::external_cluster_ips))
             .map(|address| IpPrefix::host(*address));
 
         self.records

@@ -270,7 +270,13 @@ impl Services<'_> {
             key.is_node_port() && (!range.contains(port) || self.reserved.keeps(service, &key))
         };
 
-        let has_others = service.external != ExternalAccess::default()
+        let only_cluster_ips = ExternalAccess {
+            serves_cluster_ips: service.external.serves_cluster_ips,
+            routable: service.external.routable.clone(),
+            ..ExternalAccess::default()
+        };
+
+        let has_others = service.external != only_cluster_ips
             || frontends_of(service).any(|frontend| is_unusual_node_port(frontend.key))
             || service
                 .addresses

@@ -2,7 +2,7 @@
 //!
 //! | frontend | client in the mesh | external client |
 //! |---|---|---|
-//! | cluster IP | all backends, or those of this node (`internalTrafficPolicy`) | not reachable |
+//! | cluster IP | all backends, or those of this node (`internalTrafficPolicy`) | not reachable, or the same with `bpf.lbExternalClusterIP` |
 //! | external IP, `NodePort` | all backends | all backends, or those of this node (`externalTrafficPolicy`) |
 //!
 //! A client in the mesh that connects to another node's `NodePort` is treated as external if
@@ -10,7 +10,8 @@
 //!
 //! This is what kube-proxy does. As there, `loadBalancerSourceRanges` restrict pods and external
 //! clients, at external IPs only. A `NodePort` has no such restriction, because the load balancer
-//! in front of it checks the ranges itself.
+//! in front of it checks the ranges itself. The ranges also restrict external clients at a cluster IP,
+//! which would otherwise be a way around them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -52,8 +53,11 @@ impl Frontend<'_> {
 
     /// Whether `loadBalancerSourceRanges` restrict the clients of this frontend.
     pub(crate) fn is_restricted(&self, service: &LocalService) -> bool {
+        let is_internal_cluster_ip = self.key.scope == ServiceKey::INTERNAL
+            && service.addresses.contains(&self.key.address.into());
         let mut ranges = service.external.source_ranges.iter();
-        !service.addresses.contains(&self.key.address.into())
+
+        !is_internal_cluster_ip
             && !self.key.is_node_port()
             && ranges.any(|range| range.network().is_ipv4() == self.key.address.is_ipv4())
     }
@@ -105,6 +109,7 @@ impl From<TrafficPolicy> for BackendScope {
 /// Returns all frontends of a service. If two have the same map key, callers must use the first.
 pub(crate) fn frontends_of(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
     at_cluster_ips(service)
+        .chain(at_external_cluster_ips(service))
         .chain(at_other_addresses(service))
         .chain(later_choices(service))
 }
@@ -113,8 +118,14 @@ pub(crate) fn frontends_of(service: &LocalService) -> impl Iterator<Item = Front
 /// router has moved to another node. They have backends only with direct server return.
 fn later_choices(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
     let can_move = service.balance.algorithm == BalanceAlgorithm::Maglev
-        && service.balance.forwarding_mode != Some(ForwardingMode::Snat)
-        && service.external.traffic == TrafficPolicy::Cluster;
+        && service.balance.forwarding_mode != Some(ForwardingMode::Snat);
+
+    let external_addresses = service.external.addresses.iter();
+    let external_addresses =
+        external_addresses.filter(|_| service.external.traffic == TrafficPolicy::Cluster);
+    let cluster_ips = service
+        .external_cluster_ips()
+        .filter(|_| service.traffic == TrafficPolicy::Cluster);
 
     // A cluster that prefers other backends would not return a packet to the first choice.
     let scopes: &[u8] = if service.global && !service.has_relative_preference() {
@@ -123,7 +134,7 @@ fn later_choices(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
         &[ServiceKey::SECOND_CHOICE]
     };
 
-    combinations(&service.external.addresses, &service.ports)
+    combinations(external_addresses.chain(cluster_ips), &service.ports)
         .filter(move |(_, port)| can_move && port.protocol == Protocol::Tcp)
         .flat_map(move |(address, port)| {
             let in_scope =
@@ -142,6 +153,23 @@ fn at_cluster_ips(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> 
             service.traffic.into(),
         )
     })
+}
+
+fn at_external_cluster_ips(service: &LocalService) -> impl Iterator<Item = Frontend<'_>> {
+    combinations(service.external_cluster_ips(), &service.ports).flat_map(|(address, port)| {
+        let backends = external_backends(port, service.traffic);
+        at(address, port.port, port, ServiceKey::EXTERNAL, backends)
+    })
+}
+
+/// Returns the backends that external clients of a port can use.
+fn external_backends(port: &LocalPort, policy: TrafficPolicy) -> BackendScope {
+    // Reaching other nodes requires masquerading, which cannot rewrite SCTP ports.
+    if port.protocol == Protocol::Sctp {
+        BackendScope::ThisNode
+    } else {
+        policy.into()
+    }
 }
 
 /// Returns the frontends at a service's external addresses and node ports. Each address and port
@@ -183,13 +211,7 @@ fn at_other_addresses(service: &LocalService) -> impl Iterator<Item = Frontend<'
                 ServiceKey::INTERNAL,
                 BackendScope::All,
             );
-            // Restrict external SCTP traffic to this node's backends. Reaching other nodes requires
-            // masquerading, which cannot rewrite SCTP ports.
-            let backends = if port.protocol == Protocol::Sctp {
-                BackendScope::ThisNode
-            } else {
-                external.traffic.into()
-            };
+            let backends = external_backends(port, external.traffic);
             internal_frontends.chain(at(address, number, port, ServiceKey::EXTERNAL, backends))
         })
 }

@@ -111,6 +111,7 @@ fn service(
         labels: label(label_key),
         load_balancer_ips: addresses.into(),
         external_ips: [ip("192.0.2.8")].into(),
+        ..RoutableService::default()
     };
     let service = LocalService {
         ports: vec![local_port(HTTP)],
@@ -429,4 +430,45 @@ fn an_unreadable_record_leaves_the_routes_alone() {
     assert!(mesh.apply(&key, Some(b"{")).is_err());
 
     assert_eq!(mesh.bgp_plan(), previous_plan);
+}
+
+#[test]
+fn a_cluster_ip_follows_the_internal_traffic_policy() {
+    use TrafficPolicy::{Cluster, Local};
+
+    let cases = [
+        (Cluster, Local, "10.1.2.7", vec!["10.96.0.7/32"]),
+        (Local, Cluster, "10.1.2.7", vec![]),
+        (Local, Cluster, "10.1.1.7", vec!["10.96.0.7/32"]),
+    ];
+
+    for (internal_policy, external_policy, backend, expected) in cases {
+        let routable = RoutableService {
+            cluster_ips: [ip("10.96.0.7")].into(),
+            ..RoutableService::default()
+        };
+        let service = LocalService {
+            addresses: [ip("10.96.0.7")].into(),
+            ports: vec![local_port(HTTP)],
+            traffic: internal_policy,
+            external: ExternalAccess {
+                serves_cluster_ips: true,
+                routable: Some(Box::new(routable)),
+                traffic: external_policy,
+                ..ExternalAccess::default()
+            },
+            backends: [(ip(backend), ready_backend(&[HTTP]))].into(),
+            ..LocalService::default()
+        };
+        let cluster_ips = AdvertisedAddresses::ClusterIps(Selector::default());
+
+        let plan = plan([
+            cluster_config("all", Selector::default(), Some(64_512)),
+            peer_config(),
+            advertisement("services", "tor", cluster_ips, 1),
+            local_service("shop/web", &service),
+        ]);
+
+        assert_eq!(prefixes(&plan), expected, "{internal_policy:?} {backend}");
+    }
 }

@@ -22,6 +22,8 @@ pub struct ExternalIps {
     /// The addresses at which this apiserver reaches the Kubernetes API. If a service took over such
     /// an address, the apiserver would never learn that the service was deleted.
     pub kubernetes_api: BTreeSet<std::net::SocketAddr>,
+    /// Whether external clients reach all services at their cluster IPs.
+    pub includes_cluster_ips: bool,
 }
 
 /// CIDRs from which this cluster assigns addresses.

@@ -29,10 +29,6 @@ use super::fields::{FieldError, FieldPath, Warnings, object_name};
 use super::policy::parse;
 use super::{Kind, ObjectId, Objects};
 
-/// The warning for an advertisement of cluster IPs. Nodes would send their packets back to the router.
-pub const CLUSTER_IP_WARNING: &str = "cluster IPs are not announced, because nodes do not serve them to \
-                                      external clients; remove ClusterIP, and use the type LoadBalancer";
-
 const NO_MATCHING_NODE: &str =
     "its nodeSelector matches no node; label the nodes that should have these sessions";
 
@@ -232,6 +228,13 @@ pub fn unusable_parts(kind: &str, object: &Value) -> Vec<FieldError> {
     };
     parts.extend(error);
     parts
+}
+
+/// Whether an object of this `kind` is a valid advertisement of cluster IPs.
+pub fn advertises_cluster_ips(kind: &str, object: &Value) -> bool {
+    kind == Kind::BgpAdvertisement.name()
+        && Advertisement::from_kubernetes(object, &mut Warnings::new())
+            .is_ok_and(|advertisement| advertisement.record.has_cluster_ips())
 }
 
 /// Whether two snapshots have the same BGP records. Secrets and nodes count only if BGP uses them.

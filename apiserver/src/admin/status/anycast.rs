@@ -24,6 +24,12 @@ pub(super) fn routed_services(snapshot: &StatusSnapshot) -> Vec<RoutedService> {
             continue;
         };
 
+        // Clusters may have the same service CIDR, and assign their cluster IPs independently.
+        let addresses = &routable.load_balancer_ips | &routable.external_ips;
+        if addresses.is_empty() {
+            continue;
+        }
+
         let ports = service
             .ports
             .iter()
@@ -31,7 +37,7 @@ pub(super) fn routed_services(snapshot: &StatusSnapshot) -> Vec<RoutedService> {
         let order = service.balance.failover.order.iter();
         routed.push(RoutedService {
             service: name.to_string(),
-            addresses: routable.addresses().map(|ip| ip.to_string()).collect(),
+            addresses: addresses.iter().map(ToString::to_string).collect(),
             ports: Vec::from_iter(ports.collect::<BTreeSet<_>>()),
             global: service.global,
             can_move_connections: modes.iter().all(|mode| service.can_move_connections(*mode)),

@@ -97,6 +97,19 @@ impl Publication {
                     .to_owned(),
             );
         }
+        if self.advertises_cluster_ips() && !self.facts.external_ips.includes_cluster_ips {
+            records.problems.push(
+                "cluster IPs are not announced with BGP, because nodes do not serve them to external clients; \
+                 set the chart value bpf.lbExternalClusterIP (--external-cluster-ips), or remove ClusterIP from \
+                 the CiliumBGPAdvertisement"
+                    .to_owned(),
+            );
+        }
+    }
+
+    fn advertises_cluster_ips(&self) -> bool {
+        let mut advertisements = self.objects.bgp_advertisements.values();
+        advertisements.any(|advertisement| advertisement.record.has_cluster_ips())
     }
 
     /// Whether an advertisement asks for `externalIPs` that tenants have set, but cannot be trusted.
@@ -139,6 +152,8 @@ impl Publication {
         if !self.facts.external_ips.cidrs.is_empty() {
             routable.external_ips = &external.addresses - &external.assigned;
         }
+
+        routable.cluster_ips = record.external_cluster_ips().copied().collect();
 
         if routable == RoutableService::default() {
             return None;

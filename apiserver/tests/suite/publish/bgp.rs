@@ -274,3 +274,28 @@ fn nodes_decide_about_last_resorts_and_unused_configs() {
         assert_eq!(problems.concat().contains("matches no node"), rack == "two");
     }
 }
+
+#[test]
+fn cluster_ips_are_announced_only_if_nodes_serve_them() {
+    let advertisement = advertisement()
+        .to_string()
+        .replace("ExternalIP", "ClusterIP");
+    let declared = objects(&format!(
+        "{advertisement}\n---\n{}",
+        service(json!({}), None)
+    ));
+
+    for is_served in [false, true] {
+        let mut facts = facts("a", 1);
+        facts.external_ips.includes_cluster_ips = is_served;
+        let (records, problems) = publish(&declared, &facts);
+
+        let record = LocalService::decode(SERVICE_KEY, records[SERVICE_KEY].as_bytes()).unwrap();
+        let routable = record.external.routable.unwrap_or_default();
+        assert_eq!(routable.cluster_ips.len(), usize::from(is_served));
+
+        let has_advice =
+            format!("{problems:?}").contains("set the chart value bpf.lbExternalClusterIP");
+        assert_eq!(has_advice, !is_served);
+    }
+}

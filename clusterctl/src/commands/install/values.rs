@@ -161,6 +161,8 @@ struct Agent {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Bpf {
     auto_mount: Switch,
+    #[serde(default, rename = "lbExternalClusterIP")]
+    lb_external_cluster_ip: bool,
     map_sizes: BTreeMap<String, u32>,
     #[serde(default)]
     lb_map_max: u32,

@@ -162,7 +162,7 @@ impl Entry {
                     addresses.push(AdvertisedAddresses::ExternalIps(selector));
                 }
                 ServiceAddress::Cluster => {
-                    warnings.push(path.field("service").error(super::CLUSTER_IP_WARNING));
+                    addresses.push(AdvertisedAddresses::ClusterIps(selector));
                 }
             }
         }

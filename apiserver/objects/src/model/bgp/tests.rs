@@ -115,10 +115,6 @@ fn what_announces_less_than_it_says_is_a_warning() {
             json!({"advertisementType": "Service", "selector": {}, "service": {"addresses": ["ExternalIP"], "aggregationLengthIPv4": 24}}),
             "aggregation",
         ),
-        (
-            json!({"advertisementType": "Service", "selector": {}, "service": {"addresses": ["ClusterIP"]}}),
-            "cluster IPs are not announced",
-        ),
     ];
 
     for (entry, expected) in cases {

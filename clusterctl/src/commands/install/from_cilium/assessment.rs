@@ -242,8 +242,8 @@ const SETTINGS: [SettingRule; 39] = [
     SettingRule {
         key: "bpf-lb-external-clusterip",
         values: &["true"],
-        outcome: Missing,
-        text: "external clients cannot rely on reaching cluster IPs",
+        outcome: Differs,
+        text: "loadBalancerSourceRanges also restrict external clients at cluster IPs",
     },
     SettingRule {
         key: "bpf-lb-source-range-all-types",
@@ -353,7 +353,7 @@ const NOT_WITH_CHAINING: [(&str, &[&str], &str); 8] = [
 ];
 
 /// Maps each Cilium setting to the equivalent value of the Landbridge chart.
-const VALUES: [(&str, &str); 27] = [
+const VALUES: [(&str, &str); 28] = [
     ("cluster-name", "cluster.name"),
     ("cluster-id", "cluster.id"),
     ("max-connected-clusters", "clustermesh.maxConnectedClusters"),
@@ -372,6 +372,7 @@ const VALUES: [(&str, &str); 27] = [
     ("policy-audit-mode", "policyAuditMode"),
     ("bpf-lb-sock-hostns-only", "socketLB.hostNamespaceOnly"),
     ("bpf-lb-acceleration", "loadBalancer.acceleration"),
+    ("bpf-lb-external-clusterip", "bpf.lbExternalClusterIP"),
     ("bpf-lb-algorithm", "loadBalancer.algorithm"),
     ("enable-bandwidth-manager", "bandwidthManager.enabled"),
     ("enable-bgp-control-plane", "bgpControlPlane.enabled"),
@@ -664,21 +665,24 @@ impl CiliumCluster {
 
     /// Reports each part of a BGP object that would have no effect.
     fn bgp_findings(&self) -> Vec<Finding> {
-        // Cilium does not serve cluster IPs to external clients either, unless kube-proxy does, or
-        // a setting that has its own finding.
-        let replaces_kube_proxy = self.setting("kube-proxy-replacement") == Some("true");
-
         let mut findings = Vec::new();
         for object in &self.address_objects {
             for gap in bgp::unusable_parts(kind(object), &json!(object)) {
-                let is_harmless = replaces_kube_proxy && gap.message == bgp::CLUSTER_IP_WARNING;
                 findings.push(Finding {
-                    outcome: if is_harmless { Differs } else { Missing },
+                    outcome: Missing,
                     text: format!("{}: {gap}", name(object)),
                 });
             }
         }
         findings
+    }
+
+    /// Whether BGP announces cluster IPs, which kube-proxy serves to external clients without any setting.
+    fn announces_cluster_ips_of_kube_proxy(&self) -> bool {
+        let mut objects = self.address_objects.iter();
+
+        self.setting("kube-proxy-replacement") != Some("true")
+            && objects.any(|object| bgp::advertises_cluster_ips(kind(object), &json!(object)))
     }
 
     fn services_with_external_ips(&self) -> impl Iterator<Item = &DynamicObject> {
@@ -814,6 +818,9 @@ impl CiliumCluster {
         let external: BTreeSet<_> = self.annotated.iter().flat_map(external_cidrs).collect();
         if !external.is_empty() {
             set("externalIPs", json!({"enabled": true, "cidrs": external}));
+        }
+        if self.announces_cluster_ips_of_kube_proxy() {
+            set("bpf.lbExternalClusterIP", json!(true));
         }
         if let Some(service) = &self.store_service {
             set("clustermesh.apiserver.service.type", json!(service));
@@ -1034,7 +1041,7 @@ mod tests {
     }
 
     #[test]
-    fn announced_cluster_ips_are_lost_only_if_kube_proxy_has_served_them() {
+    fn announced_cluster_ips_stay_reachable_if_they_have_been() {
         let entry = json!({"advertisementType": "Service", "selector": {}, "service": {"addresses": ["ClusterIP"]}});
         let advertisement = json!({
             "apiVersion": "cilium.io/v2",
@@ -1043,12 +1050,25 @@ mod tests {
             "spec": {"advertisements": [entry]},
         });
 
-        for (replacement, expected) in [("true", Differs), ("false", Missing)] {
+        let cases = [
+            (json!({"kube-proxy-replacement": "true"}), false),
+            (json!({"kube-proxy-replacement": "false"}), true),
+            (
+                json!({"kube-proxy-replacement": "true", "bpf-lb-external-clusterip": "true"}),
+                true,
+            ),
+        ];
+        for (settings, is_served) in cases {
             let cluster = CiliumCluster {
                 address_objects: vec![serde_json::from_value(advertisement.clone()).unwrap()],
-                ..with_settings(json!({"kube-proxy-replacement": replacement}))
+                ..with_settings(settings)
             };
-            assert_eq!(cluster.bgp_findings()[0].outcome, expected);
+
+            assert!(cluster.bgp_findings().is_empty());
+            assert_eq!(
+                cluster.values()["bpf"]["lbExternalClusterIP"] == true,
+                is_served
+            );
         }
     }
 

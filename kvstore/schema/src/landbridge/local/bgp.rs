@@ -236,6 +236,13 @@ pub struct BgpAdvertisement {
     pub entries: Vec<BgpAdvertisementEntry>,
 }
 
+impl BgpAdvertisement {
+    pub fn has_cluster_ips(&self) -> bool {
+        let mut entries = self.entries.iter();
+        entries.any(|entry| matches!(entry.addresses, AdvertisedAddresses::ClusterIps(_)))
+    }
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct BgpAdvertisementEntry {
@@ -252,6 +259,7 @@ pub enum AdvertisedAddresses {
     PodCidrs,
     LoadBalancerIps(Selector),
     ExternalIps(Selector),
+    ClusterIps(Selector),
 }
 
 /// The path attributes that an administrator can give to a route.
@@ -378,12 +386,16 @@ pub struct RoutableService {
     pub load_balancer_ips: BTreeSet<IpAddr>,
     #[serde(skip_serializing_if = "is_default")]
     pub external_ips: BTreeSet<IpAddr>,
+    /// It is empty unless the cluster serves its cluster IPs to external clients.
+    #[serde(skip_serializing_if = "is_default")]
+    pub cluster_ips: BTreeSet<IpAddr>,
 }
 
 impl RoutableService {
     /// Returns all addresses that an advertisement can select.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.load_balancer_ips.union(&self.external_ips).copied()
+        let external = self.load_balancer_ips.union(&self.external_ips);
+        external.chain(&self.cluster_ips).copied()
     }
 }
 

@@ -99,6 +99,10 @@ pub struct ExternalAccess {
     /// BGP, and for a service without such addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub routable: Option<Box<RoutableService>>,
+    /// Whether external clients also reach the service at its cluster IPs. As in Cilium,
+    /// `internalTrafficPolicy` selects their backends.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub serves_cluster_ips: bool,
     /// Which backends serve external clients that connect to the service's external addresses or
     /// node ports (`externalTrafficPolicy`).
     #[serde(default, skip_serializing_if = "is_default")]

@@ -123,6 +123,12 @@ pub struct LocalBackendPort {
 impl LandbridgeRecord for LocalService {}
 
 impl LocalService {
+    /// Returns the cluster IPs at which external clients reach the service.
+    pub fn external_cluster_ips(&self) -> impl Iterator<Item = &IpAddr> {
+        let served = self.external.serves_cluster_ips.then_some(&self.addresses);
+        served.into_iter().flatten()
+    }
+
     /// Returns how a node with the mode `default` forwards external traffic. A connection limit needs
     /// SNAT, because the first node counts connections by their replies.
     pub fn forwarding_mode(&self, default: ForwardingMode) -> ForwardingMode {
