@@ -143,6 +143,8 @@ impl Preference {
 pub enum RouteOrigin {
     PodCidr,
     Service(NamespacedName),
+    /// A prefix that stands for the addresses of several services.
+    Aggregate,
 }
 
 impl fmt::Display for RouteOrigin {
@@ -150,6 +152,7 @@ impl fmt::Display for RouteOrigin {
         match self {
             Self::PodCidr => f.write_str("pod CIDR"),
             Self::Service(name) => write!(f, "service {name}"),
+            Self::Aggregate => f.write_str("aggregated services"),
         }
     }
 }

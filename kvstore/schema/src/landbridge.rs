@@ -108,11 +108,11 @@ pub use health::{
 };
 pub use key::{Area, LandbridgeKey, PUBLISHER_LOCK};
 pub use local::{
-    Addresses, AdvertisedAddresses, Affinity, BackendPort, BackendTls, BalanceAlgorithm,
-    BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig, BgpInstance, BgpInstanceOverride,
-    BgpNodeOverride, BgpPassword, BgpPeer, BgpPeerConfig, BgpRecordKind, BgpTransport,
-    Certificates, ClientKey, Community, Cors, DirectPeer, DnsPattern, DnsRule, Entity,
-    ExternalAccess, Failover, Filters, ForwardingMode, Gateway, GatewayLease, Header,
+    Addresses, AdvertisedAddresses, Affinity, Aggregation, BackendPort, BackendTls,
+    BalanceAlgorithm, BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig, BgpInstance,
+    BgpInstanceOverride, BgpNodeOverride, BgpPassword, BgpPeer, BgpPeerConfig, BgpRecordKind,
+    BgpTransport, Certificates, ClientKey, Community, Cors, DirectPeer, DnsPattern, DnsRule,
+    Entity, ExternalAccess, Failover, Filters, ForwardingMode, Gateway, GatewayLease, Header,
     HeaderChanges, HeaderMatch, HostPort, HttpRule, IcmpType, InterfacePattern, InvalidCommunity,
     InvalidDnsPattern, InvalidRouterAddress, KafkaApi, KafkaRole, KafkaRule, L2Announcer,
     LabelExpression, LabelKey, LabelOperator, Layer7Rules, Listener, ListenerProtocol,

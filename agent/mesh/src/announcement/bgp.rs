@@ -58,11 +58,18 @@ pub(crate) struct Speaker<'a> {
 pub(crate) struct ServedService<'a> {
     name: &'a NamespacedName,
     routable: &'a RoutableService,
-    /// The preference of the external addresses, or `None` if the node cannot serve them.
-    preference: Option<Preference>,
-    /// The same for the cluster IPs, which have their own traffic policy.
-    cluster_ip_preference: Option<Preference>,
+    at_external_addresses: Serving,
+    /// Cluster IPs have their own traffic policy.
+    at_cluster_ips: Serving,
     health: ServiceHealth,
+}
+
+/// How a node serves some addresses of a service.
+#[derive(Clone, Copy)]
+struct Serving {
+    /// `None` if the node cannot serve the addresses.
+    preference: Option<Preference>,
+    traffic: TrafficPolicy,
 }
 
 /// How well a node serves all services of an address.
@@ -269,7 +276,8 @@ fn set<T: LandbridgeRecord>(
 }
 
 /// Adds a route. If several entries announce a prefix, it gets all their communities and the
-/// highest local preference, as in Cilium.
+/// highest local preference, as in Cilium. An aggregate is as good as its best address, so that one
+/// service cannot move the traffic of all others.
 fn merge(routes: &mut Routes, prefix: IpPrefix, route: Route) {
     match routes.entry(prefix) {
         Entry::Vacant(entry) => {
@@ -277,6 +285,8 @@ fn merge(routes: &mut Routes, prefix: IpPrefix, route: Route) {
         }
         Entry::Occupied(entry) => {
             let merged = entry.into_mut();
+            merged.preference = merged.preference.max(route.preference);
+
             let attributes = &mut merged.attributes;
             attributes.communities.extend(route.attributes.communities);
             attributes.local_preference = attributes
@@ -321,9 +331,17 @@ impl Speaker<'_> {
                     continue;
                 };
 
-                let origin = RouteOrigin::Service(service.name.clone());
-                let route = route(origin, preference.min(by_health), health.weight());
-                routes.push((IpPrefix::host(address), route));
+                let preference = preference.min(by_health);
+
+                // As in Cilium, an address that only some nodes serve keeps its own route.
+                let is_served_everywhere = service.at(address).traffic == TrafficPolicy::Cluster;
+                if is_served_everywhere && let Some(prefix) = entry.aggregation.prefix_of(address) {
+                    routes.push((prefix, route(RouteOrigin::Aggregate, preference, None)));
+                } else {
+                    let origin = RouteOrigin::Service(service.name.clone());
+                    let route = route(origin, preference, health.weight());
+                    routes.push((IpPrefix::host(address), route));
+                }
             }
         }
         routes
@@ -334,7 +352,7 @@ impl Speaker<'_> {
         let mut addresses = BTreeMap::new();
         for service in &self.services {
             for address in service.routable.addresses() {
-                let preference = service.preference_at(address);
+                let preference = service.at(address).preference;
                 let preference = preference.unwrap_or(Preference::LastResort);
                 let health = service.health.at(address);
                 let served = addresses
@@ -366,15 +384,15 @@ impl ServedService<'_> {
 
         let addresses = addresses.iter().copied();
         addresses
-            .filter(|address| self.preference_at(*address).is_some())
+            .filter(|address| self.at(*address).preference.is_some())
             .collect()
     }
 
-    fn preference_at(&self, address: IpAddr) -> Option<Preference> {
+    fn at(&self, address: IpAddr) -> Serving {
         if self.routable.cluster_ips.contains(&address) {
-            self.cluster_ip_preference
+            self.at_cluster_ips
         } else {
-            self.preference
+            self.at_external_addresses
         }
     }
 }
@@ -411,13 +429,16 @@ impl Services<'_> {
                 Some(Preference::Normal)
             };
 
-            let preference_with =
-                |policy| best_preference.min(self.preference_by_backends(node, service, policy));
+            let serving = |traffic| Serving {
+                preference: best_preference
+                    .min(self.preference_by_backends(node, service, traffic)),
+                traffic,
+            };
             served.push(ServedService {
                 name,
                 routable,
-                preference: preference_with(service.external.traffic),
-                cluster_ip_preference: preference_with(service.traffic),
+                at_external_addresses: serving(service.external.traffic),
+                at_cluster_ips: serving(service.traffic),
                 health: health_of(name, service),
             });
         }

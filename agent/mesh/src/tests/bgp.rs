@@ -6,10 +6,11 @@ use std::collections::BTreeMap;
 
 use landbridge_bgp::{BgpPlan, Preference};
 use landbridge_kvstore_schema::{
-    AdvertisedAddresses, BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig, BgpInstance,
-    BgpInstanceOverride, BgpNodeOverride, BgpPeer, BgpPeerConfig, BgpRecordKind, Community, Drains,
-    ExternalAccess, LabelExpression, LabelKey, LabelOperator, LandbridgeRecord, LocalBackend,
-    LocalService, Protocol, Ramp, RoutableService, RouteAttributes, Selector, TrafficPolicy,
+    AdvertisedAddresses, Aggregation, BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig,
+    BgpInstance, BgpInstanceOverride, BgpNodeOverride, BgpPeer, BgpPeerConfig, BgpRecordKind,
+    Community, Drains, ExternalAccess, LabelExpression, LabelKey, LabelOperator, LandbridgeRecord,
+    LocalBackend, LocalService, Protocol, Ramp, RoutableService, RouteAttributes, Selector,
+    TrafficPolicy,
 };
 
 use super::announced_addresses::labelled_node;
@@ -85,6 +86,7 @@ fn advertisement(
         entries: vec![BgpAdvertisementEntry {
             addresses,
             attributes,
+            aggregation: Aggregation::default(),
         }],
     };
     record(BgpRecordKind::Advertisement, name, &advertisement)
@@ -470,5 +472,39 @@ fn a_cluster_ip_follows_the_internal_traffic_policy() {
         ]);
 
         assert_eq!(prefixes(&plan), expected, "{internal_policy:?} {backend}");
+    }
+}
+
+#[test]
+fn only_addresses_that_every_node_serves_are_aggregated() {
+    let entry = BgpAdvertisementEntry {
+        addresses: AdvertisedAddresses::LoadBalancerIps(Selector::default()),
+        attributes: RouteAttributes::default(),
+        aggregation: Aggregation {
+            ipv4_length: Some(24),
+            ipv6_length: None,
+        },
+    };
+    let advertisement = BgpAdvertisement {
+        labels: label("tor"),
+        entries: vec![entry],
+    };
+    let cases = [
+        (TrafficPolicy::Cluster, "a2", "192.0.2.0/24"),
+        (TrafficPolicy::Cluster, "a1", "192.0.2.0/24?"),
+        (TrafficPolicy::Local, "a2", SERVICE),
+    ];
+
+    for (traffic, drained_node, expected) in cases {
+        let backend = ("10.1.1.7", ready_backend(&[HTTP]));
+        let plan = plan([
+            cluster_config("all", Selector::default(), Some(64_512)),
+            peer_config(),
+            record(BgpRecordKind::Advertisement, "all", &advertisement),
+            service("public", traffic, Some(backend)),
+            drain_of(drained_node),
+        ]);
+
+        assert_eq!(prefixes(&plan), [expected]);
     }
 }

@@ -60,7 +60,10 @@ async fn ask_nodes(
     nodes: &[NodeStatus],
     address: IpAddr,
 ) -> anyhow::Result<BgpAnswer> {
-    let prefix = IpPrefix::host(address).to_string();
+    let covers_address = |prefix: &str| {
+        let prefix = prefix.parse::<IpPrefix>();
+        prefix.is_ok_and(|prefix| prefix.contains(address))
+    };
     let has_session = |node: &&NodeStatus| {
         node.reporting
             && node
@@ -72,7 +75,10 @@ async fn ask_nodes(
     let mut answer = BgpAnswer::NoSession;
     for node in nodes.iter().filter(has_session) {
         let routes = bgp::fetch(cluster, node.name.clone()).await?;
-        if let Some(route) = routes.into_iter().find(|route| route.prefix == prefix) {
+        if let Some(route) = routes
+            .into_iter()
+            .find(|route| covers_address(&route.prefix))
+        {
             return Ok(BgpAnswer::Announced {
                 node: node.name.clone(),
                 router: route.router,

@@ -18,10 +18,10 @@ mod service;
 mod service_cidrs;
 
 pub use bgp::{
-    AdvertisedAddresses, BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig, BgpInstance,
-    BgpInstanceOverride, BgpNodeOverride, BgpPassword, BgpPeer, BgpPeerConfig, BgpRecordKind,
-    BgpTransport, Community, InvalidCommunity, InvalidRouterAddress, RoutableService,
-    RouteAttributes, RouterAddress,
+    AdvertisedAddresses, Aggregation, BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig,
+    BgpInstance, BgpInstanceOverride, BgpNodeOverride, BgpPassword, BgpPeer, BgpPeerConfig,
+    BgpRecordKind, BgpTransport, Community, InvalidCommunity, InvalidRouterAddress,
+    RoutableService, RouteAttributes, RouterAddress,
 };
 pub use client_key::ClientKey;
 pub use direct_peers::{Addresses, DirectPeer};

@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 
 use landbridge_kvstore_schema::{
-    AdvertisedAddresses, BgpAdvertisement, BgpAdvertisementEntry, Community, RouteAttributes,
+    AdvertisedAddresses, Aggregation, BgpAdvertisement, BgpAdvertisementEntry, Community,
+    RouteAttributes,
 };
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -90,11 +91,16 @@ impl Advertisement {
         for (index, entry) in spec.advertisements.iter().enumerate() {
             let path = spec_path().field("advertisements").index(index);
             let attributes = entry.attributes.read(&path.field("attributes"))?;
+            let aggregation = match &entry.service {
+                Some(options) => options.read_aggregation(&path.field("service"))?,
+                None => Aggregation::default(),
+            };
 
             for addresses in entry.read_addresses(&path, warnings)? {
                 entries.push(BgpAdvertisementEntry {
                     addresses,
                     attributes: attributes.clone(),
+                    aggregation,
                 });
             }
         }
@@ -135,10 +141,6 @@ impl Entry {
                 path.error("the type Service needs service.addresses, such as [LoadBalancerIP]")
             );
         };
-        if options.ipv4_aggregation.is_some() || options.ipv6_aggregation.is_some() {
-            let message = "aggregation is not supported, so single addresses are announced; aggregate them on the router";
-            warnings.push(path.field("service").error(message));
-        }
 
         // As in Cilium, a missing selector selects nothing.
         let Some(selector) = &self.selector else {
@@ -167,6 +169,28 @@ impl Entry {
             }
         }
         Ok(addresses)
+    }
+}
+
+impl ServiceOptions {
+    fn read_aggregation(&self, path: &FieldPath) -> Result<Aggregation, FieldError> {
+        let lengths = [
+            ("aggregationLengthIPv4", self.ipv4_aggregation, 32),
+            ("aggregationLengthIPv6", self.ipv6_aggregation, 128),
+        ];
+        for (field, length, address_bits) in lengths {
+            if let Some(length) = length
+                && length > address_bits
+            {
+                let message = format!("invalid prefix length {length}, use at most {address_bits}");
+                return Err(path.field(field).error(message));
+            }
+        }
+
+        Ok(Aggregation {
+            ipv4_length: self.ipv4_aggregation,
+            ipv6_length: self.ipv6_aggregation,
+        })
     }
 }
 

@@ -6,9 +6,9 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
-    AdvertisedAddresses, BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig, BgpInstance,
-    BgpPeer, BgpPeerConfig, BgpTransport, Community, LabelExpression, LabelKey, LabelOperator,
-    ObjectName, RouteAttributes, RouterAddress, Selector,
+    AdvertisedAddresses, Aggregation, BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig,
+    BgpInstance, BgpPeer, BgpPeerConfig, BgpTransport, Community, LabelExpression, LabelKey,
+    LabelOperator, ObjectName, RouteAttributes, RouterAddress, Selector,
 };
 
 use super::{Advertisement, ClusterConfig, PeerConfig};
@@ -166,6 +166,7 @@ impl SimpleBgp {
                     communities: self.communities.clone(),
                     local_preference: None,
                 },
+                aggregation: Aggregation::default(),
             });
         Advertisement {
             name: name.clone(),

@@ -111,10 +111,6 @@ fn what_announces_less_than_it_says_is_a_warning() {
             json!({"advertisementType": "Service", "service": {"addresses": ["ExternalIP"]}}),
             "without a selector",
         ),
-        (
-            json!({"advertisementType": "Service", "selector": {}, "service": {"addresses": ["ExternalIP"], "aggregationLengthIPv4": 24}}),
-            "aggregation",
-        ),
     ];
 
     for (entry, expected) in cases {

@@ -17,7 +17,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::landbridge::{LandbridgeRecord, is_default, key};
-use crate::{Area, Excerpt, LandbridgeKey, ObjectName, Selector};
+use crate::{Area, Excerpt, IpPrefix, LandbridgeKey, ObjectName, Selector};
 
 /// The kinds of records under `landbridge/local/bgp/`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -249,6 +249,28 @@ pub struct BgpAdvertisementEntry {
     pub addresses: AdvertisedAddresses,
     #[serde(default)]
     pub attributes: RouteAttributes,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub aggregation: Aggregation,
+}
+
+/// The prefix lengths with which the addresses of services are announced. `None` announces single
+/// addresses.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Aggregation {
+    pub ipv4_length: Option<u8>,
+    pub ipv6_length: Option<u8>,
+}
+
+impl Aggregation {
+    /// Returns the prefix that stands for `address`, unless its family is not aggregated.
+    pub fn prefix_of(self, address: IpAddr) -> Option<IpPrefix> {
+        let length = match address {
+            IpAddr::V4(_) => self.ipv4_length,
+            IpAddr::V6(_) => self.ipv6_length,
+        };
+        IpPrefix::containing(address, length?).ok()
+    }
 }
 
 /// A kind of addresses that nodes announce. A selector matches [`RoutableService::labels`].
