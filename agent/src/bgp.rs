@@ -14,6 +14,7 @@
 
 mod connection;
 mod endpoints;
+mod interfaces;
 mod liveness;
 mod peer;
 mod stand_in;
@@ -29,9 +30,9 @@ use landbridge_bgp::{BgpPlan, PeerId, PlannedSession, Restart};
 use landbridge_daemon::task_output;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, interval_at};
+use tokio::time::{Instant, interval_at, sleep};
 use tokio_util::sync::CancellationToken;
-use tracing::{Instrument as _, info_span};
+use tracing::{Instrument as _, info_span, warn};
 
 use self::peer::Peer;
 use self::stand_in::StandIns;
@@ -42,6 +43,9 @@ use crate::node::NodeContext;
 
 /// How often the datapath's entries for BFD sessions that no longer exist are removed.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// How often the addresses of advertised interfaces are read.
+const INTERFACE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// What the sessions with all routers share.
 struct Shared {
@@ -122,9 +126,23 @@ impl Speaker {
         let mut sweeps = interval_at(Instant::now() + SWEEP_INTERVAL, SWEEP_INTERVAL);
 
         loop {
-            self.follow_plan();
+            let mut plan = self.plan.borrow_and_update().clone().unwrap_or_default();
+            let interfaces = plan.advertised_interfaces();
+            let has_interfaces = !interfaces.is_empty();
+
+            match interfaces::read_addresses(interfaces).await {
+                Ok(addresses) => {
+                    plan.add_interface_routes(&addresses);
+                    self.follow_plan(plan);
+                }
+                // An incomplete plan would withdraw routes.
+                Err(error) => {
+                    warn!(%error, "cannot read the addresses of advertised interfaces, retrying");
+                }
+            }
 
             tokio::select! {
+                () = sleep(INTERFACE_INTERVAL), if has_interfaces => {}
                 Ok(()) = self.plan.changed() => {}
                 Some(ended) = self.tasks.join_next() => {
                     let id = task_output(ended).await;
@@ -137,8 +155,7 @@ impl Speaker {
     }
 
     /// Starts, updates and ends peers, so that they match the latest plan.
-    fn follow_plan(&mut self) {
-        let plan = self.plan.borrow_and_update().clone().unwrap_or_default();
+    fn follow_plan(&mut self, plan: BgpPlan) {
         self.session_file.save(&plan);
 
         let removed = self
@@ -163,9 +180,11 @@ impl Speaker {
             }
         }
 
-        self.shared
-            .status
-            .send_modify(|status| status.plan_problems = plan.problems);
+        self.shared.status.send_if_modified(|status| {
+            let is_different = status.plan_problems != plan.problems;
+            status.plan_problems = plan.problems;
+            is_different
+        });
     }
 
     fn start_peer(&mut self, id: PeerId, session: PlannedSession) {

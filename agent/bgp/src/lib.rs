@@ -16,7 +16,7 @@ mod plan;
 mod session;
 
 pub use plan::{
-    BgpPlan, Families, PeerId, PlannedSession, Preference, Route, RouteOrigin, Routes,
-    SessionSettings,
+    AdvertisedInterface, BgpPlan, Families, InterfaceAddresses, PeerId, PlannedSession, Preference,
+    Route, RouteOrigin, Routes, SessionSettings, merge_route,
 };
 pub use session::{LocalEnd, Negotiated, Restart, Session, SessionError};

@@ -1,6 +1,7 @@
 //! The sessions that a node should have, and the routes that it should announce in them.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
@@ -25,6 +26,53 @@ impl BgpPlan {
             .values()
             .any(|session| session.bfd_interval.is_some())
     }
+
+    /// Returns the names of the interfaces whose addresses any session announces.
+    pub fn advertised_interfaces(&self) -> BTreeSet<String> {
+        let interfaces = self
+            .sessions
+            .values()
+            .flat_map(|session| &session.interfaces);
+        interfaces.map(|interface| interface.name.clone()).collect()
+    }
+
+    /// Adds a route for each address of the advertised interfaces, and a problem for each missing one.
+    /// As in Cilium, loopback, multicast and IPv6 link-local addresses are left out.
+    pub fn add_interface_routes(&mut self, addresses: &InterfaceAddresses) {
+        for name in self.advertised_interfaces() {
+            if !addresses.contains_key(&name) {
+                self.problems.push(format!(
+                    "a CiliumBGPAdvertisement names the interface {name:?}, which the node does not have; \
+                     create the interface, or correct its name"
+                ));
+            }
+        }
+
+        for session in self.sessions.values_mut() {
+            for interface in &session.interfaces {
+                let addresses = addresses.get(&interface.name).into_iter().flatten();
+                let prefixes = addresses
+                    .filter(|address| is_routable(**address))
+                    .map(|address| IpPrefix::host(*address))
+                    .filter(|prefix| interface.families.contains(prefix));
+
+                for prefix in prefixes {
+                    let route = Route {
+                        attributes: interface.attributes.clone(),
+                        preference: Preference::Normal,
+                        weight: None,
+                        origin: RouteOrigin::Interface(interface.name.clone()),
+                    };
+                    merge_route(Arc::make_mut(&mut session.routes), prefix, route);
+                }
+            }
+        }
+    }
+}
+
+const fn is_routable(address: IpAddr) -> bool {
+    let is_special_ipv6 = matches!(address, IpAddr::V6(ipv6) if ipv6.is_unicast_link_local() || ipv6.to_ipv4_mapped().is_some());
+    !address.is_loopback() && !address.is_multicast() && !is_special_ipv6
 }
 
 /// The settings that determine the two IP addresses of a session.
@@ -42,7 +90,21 @@ pub struct PlannedSession {
     /// The interval of BFD packets, or `None` for a session without BFD.
     pub bfd_interval: Option<Duration>,
     pub routes: Arc<Routes>,
+    /// The interfaces whose addresses [`BgpPlan::add_interface_routes`] adds to `routes`.
+    pub interfaces: Vec<AdvertisedInterface>,
 }
+
+/// An interface of the node whose addresses are announced.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AdvertisedInterface {
+    pub name: String,
+    pub families: Families,
+    pub attributes: RouteAttributes,
+}
+
+/// The addresses of interfaces, by name. An interface that is down has none, and one that does not
+/// exist has no entry.
+pub type InterfaceAddresses = BTreeMap<String, Vec<IpAddr>>;
 
 /// The settings of a BGP session. A change needs a new connection.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,6 +153,27 @@ impl Families {
 }
 
 pub type Routes = BTreeMap<IpPrefix, Route>;
+
+/// Adds a route. If several entries announce a prefix, it gets all their communities and the
+/// highest local preference, as in Cilium. An aggregate is as good as its best address, so that one
+/// service cannot move the traffic of all others.
+pub fn merge_route(routes: &mut Routes, prefix: IpPrefix, route: Route) {
+    match routes.entry(prefix) {
+        Entry::Vacant(entry) => {
+            entry.insert(route);
+        }
+        Entry::Occupied(entry) => {
+            let merged = entry.into_mut();
+            merged.preference = merged.preference.max(route.preference);
+
+            let attributes = &mut merged.attributes;
+            attributes.communities.extend(route.attributes.communities);
+            attributes.local_preference = attributes
+                .local_preference
+                .max(route.attributes.local_preference);
+        }
+    }
+}
 
 /// A route that leads to this node.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -145,6 +228,7 @@ pub enum RouteOrigin {
     Service(NamespacedName),
     /// A prefix that stands for the addresses of several services.
     Aggregate,
+    Interface(String),
 }
 
 impl fmt::Display for RouteOrigin {
@@ -153,6 +237,7 @@ impl fmt::Display for RouteOrigin {
             Self::PodCidr => f.write_str("pod CIDR"),
             Self::Service(name) => write!(f, "service {name}"),
             Self::Aggregate => f.write_str("aggregated services"),
+            Self::Interface(name) => write!(f, "interface {name}"),
         }
     }
 }

@@ -78,6 +78,8 @@ pub(crate) struct Interface {
     /// The MAC address, or all zeros if the interface has no MAC address.
     pub(crate) mac: Mac,
     pub(crate) up: bool,
+    /// Whether the interface can carry packets, which also needs a carrier (`IFF_RUNNING`).
+    pub(crate) is_running: bool,
     pub(crate) kind: InterfaceKind,
     /// For a veth pair, the index of its other end, which may be in another namespace.
     pub(crate) link: Option<u32>,
@@ -662,6 +664,7 @@ fn interface(message: &LinkMessage) -> Interface {
         mtu: 0,
         mac: Mac::default(),
         up: message.header.flags.contains(LinkFlags::Up),
+        is_running: message.header.flags.contains(LinkFlags::Running),
         kind: InterfaceKind::Other,
         link: None,
         has_controller: false,

@@ -105,4 +105,46 @@ mod full {
             scene.connect(CLUSTER_IPS[0]).err()
         });
     }
+
+    #[test]
+    fn routes_follow_an_interface_and_can_be_aggregated() {
+        let on_interface =
+            |name: &str| json!({"advertisementType": "Interface", "interface": {"name": name}});
+        let aggregated = json!({
+            "advertisementType": "Service",
+            "selector": {},
+            "service": {"addresses": ["LoadBalancerIP"], "aggregationLengthIPv4": 28},
+        });
+        let entries = json!([on_interface("lo"), on_interface("extra"), aggregated]);
+        let Some(scene) = BgpScene::start_advertising("interface", &[], &entries) else {
+            return;
+        };
+
+        scene.expect_route("172.30.1.208/28", &NODES);
+        scene.expect_route("172.30.1.210", &[]);
+        scene.expect_route("fd30:1::d2", &NODES);
+        NewConnections::start(&scene.host("b1"), targets()).expect_more(20);
+        scene.expect(WHY, "announces 172.30.1.210 to router 172.30.1.254");
+        scene.expect(
+            "status a",
+            "names the interface \"extra\", which the node does not have",
+        );
+
+        scene.shell("a1", "ip address add 100.80.0.1/24 dev lo");
+        scene.shell("a1", "ip address add fd80::1/64 dev lo");
+        scene.expect_route("100.80.0.1", &["a1"]);
+        scene.expect_route("fd80::1", &["a1"]);
+        let routes = scene.expect("bgp routes a/a1", "100.80.0.1/32 interface lo normal");
+        assert!(!routes.contains("127.0.0.1"), "{routes}");
+
+        scene.shell("a2", "ip link add extra up type veth peer name other");
+        scene.shell("a2", "ip address add 100.81.0.2/32 dev extra");
+        for (state, nodes) in [("up", &["a2"][..]), ("down", &[])] {
+            scene.shell("a2", &format!("ip link set other {state}"));
+            scene.expect_route("100.81.0.2", nodes);
+        }
+
+        scene.shell("a1", "ip address delete 100.80.0.1/24 dev lo");
+        scene.expect_route("100.80.0.1", &[]);
+    }
 }

@@ -2,7 +2,7 @@
 //!
 //! | route | announced |
 //! |---|---|
-//! | the node's pod CIDRs | always, also while the node is drained |
+//! | the node's pod CIDRs, and the addresses of its interfaces | always, also while the node is drained |
 //! | an address of a service | always, because every node can forward to every backend |
 //! | the same, with the traffic policy `Local`, or of a Gateway | while the node has a backend |
 //!
@@ -13,15 +13,14 @@
 //! A node that is excluded from load balancers is a fallback: it gets the traffic before a drained node does.
 //! Health and weights can [lower the preference](super::anycast) of global services and Gateways.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use landbridge_bgp::{
-    BgpPlan, Families, PeerId, PlannedSession, Preference, Route, RouteOrigin, Routes,
-    SessionSettings,
+    AdvertisedInterface, BgpPlan, Families, PeerId, PlannedSession, Preference, Route, RouteOrigin,
+    Routes, SessionSettings, merge_route,
 };
 use landbridge_kvstore_schema::{
     AdvertisedAddresses, BgpAdvertisement, BgpAdvertisementEntry, BgpClusterConfig, BgpInstance,
@@ -232,14 +231,17 @@ impl BgpConfig {
                 .bfd_interval_ms
                 .map(|millis| Duration::from_millis(millis.into())),
             routes: Arc::new(self.routes(speaker, config)),
+            interfaces: self.interfaces(config),
         };
         Ok((id, session))
     }
 
-    /// Returns the routes of all advertisements that `config` selects.
-    fn routes(&self, speaker: &Speaker<'_>, config: &BgpPeerConfig) -> Routes {
-        let mut routes = Routes::new();
-        for advertisement in self.advertisements.values() {
+    /// Returns the entries of all advertisements that `config` selects, with the families for which it does.
+    fn entries<'a>(
+        &'a self,
+        config: &'a BgpPeerConfig,
+    ) -> impl Iterator<Item = (&'a BgpAdvertisementEntry, Families)> {
+        self.advertisements.values().flat_map(|advertisement| {
             let selects = |selector: &Option<Selector>| {
                 selector
                     .as_ref()
@@ -250,15 +252,37 @@ impl BgpConfig {
                 ipv6: selects(&config.ipv6_advertisements),
             };
 
-            for entry in &advertisement.entries {
-                for (prefix, route) in speaker.routes_of(entry) {
-                    if families.contains(&prefix) {
-                        merge(&mut routes, prefix, route);
-                    }
+            let entries = advertisement.entries.iter();
+            entries
+                .filter(move |_| !families.is_empty())
+                .map(move |entry| (entry, families))
+        })
+    }
+
+    fn routes(&self, speaker: &Speaker<'_>, config: &BgpPeerConfig) -> Routes {
+        let mut routes = Routes::new();
+        for (entry, families) in self.entries(config) {
+            for (prefix, route) in speaker.routes_of(entry) {
+                if families.contains(&prefix) {
+                    merge_route(&mut routes, prefix, route);
                 }
             }
         }
         routes
+    }
+
+    fn interfaces(&self, config: &BgpPeerConfig) -> Vec<AdvertisedInterface> {
+        let mut interfaces = Vec::new();
+        for (entry, families) in self.entries(config) {
+            if let AdvertisedAddresses::Interface(name) = &entry.addresses {
+                interfaces.push(AdvertisedInterface {
+                    name: name.clone(),
+                    families,
+                    attributes: entry.attributes.clone(),
+                });
+            }
+        }
+        interfaces
     }
 }
 
@@ -273,27 +297,6 @@ fn set<T: LandbridgeRecord>(
         None => records.remove(&name),
     };
     Ok(())
-}
-
-/// Adds a route. If several entries announce a prefix, it gets all their communities and the
-/// highest local preference, as in Cilium. An aggregate is as good as its best address, so that one
-/// service cannot move the traffic of all others.
-fn merge(routes: &mut Routes, prefix: IpPrefix, route: Route) {
-    match routes.entry(prefix) {
-        Entry::Vacant(entry) => {
-            entry.insert(route);
-        }
-        Entry::Occupied(entry) => {
-            let merged = entry.into_mut();
-            merged.preference = merged.preference.max(route.preference);
-
-            let attributes = &mut merged.attributes;
-            attributes.communities.extend(route.attributes.communities);
-            attributes.local_preference = attributes
-                .local_preference
-                .max(route.attributes.local_preference);
-        }
-    }
 }
 
 impl Speaker<'_> {
@@ -371,7 +374,7 @@ impl ServedService<'_> {
     fn selected_by(&self, advertised: &AdvertisedAddresses) -> Vec<IpAddr> {
         let routable = self.routable;
         let (selector, addresses) = match advertised {
-            AdvertisedAddresses::PodCidrs => return Vec::new(),
+            AdvertisedAddresses::PodCidrs | AdvertisedAddresses::Interface(_) => return Vec::new(),
             AdvertisedAddresses::LoadBalancerIps(selector) => {
                 (selector, &routable.load_balancer_ips)
             }

@@ -7,12 +7,14 @@ use landbridge_kvstore_schema::{
     RouteAttributes,
 };
 use serde::Deserialize;
-use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use super::{Advertisement, Parts, spec_path};
 use crate::model::fields::{FieldError, FieldPath, Warnings, labels};
 use crate::model::policy::LabelSelector;
+
+/// The longest name of an interface on Linux (`IFNAMSIZ` without the final zero).
+const MAX_INTERFACE_NAME_BYTES: usize = 15;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -28,8 +30,13 @@ struct Entry {
     selector: Option<LabelSelector>,
     #[serde(default)]
     attributes: Attributes,
-    #[serde(rename = "interface")]
-    _interface: Option<IgnoredAny>,
+    interface: Option<InterfaceOptions>,
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct InterfaceOptions {
+    name: String,
 }
 
 #[derive(Clone, Copy, Debug, Deserialize)]
@@ -122,13 +129,28 @@ impl Entry {
         match self.advertisement_type {
             AdvertisementType::PodCidr => Ok(vec![AdvertisedAddresses::PodCidrs]),
             AdvertisementType::Service => self.read_services(path, warnings),
-            AdvertisementType::PodIpPool | AdvertisementType::Interface => {
-                let message =
-                    "this type is not supported and announces nothing, use PodCIDR or Service";
+            AdvertisementType::Interface => Ok(vec![self.read_interface(path)?]),
+            AdvertisementType::PodIpPool => {
+                let message = "this type announces nothing, because pods get no addresses from a \
+                               CiliumPodIPPool; use PodCIDR";
                 warnings.push(path.field("advertisementType").error(message));
                 Ok(Vec::new())
             }
         }
+    }
+
+    fn read_interface(&self, path: &FieldPath) -> Result<AdvertisedAddresses, FieldError> {
+        let Some(InterfaceOptions { name }) = &self.interface else {
+            return Err(path.error("the type Interface needs interface.name, such as lo"));
+        };
+
+        if !(1..=MAX_INTERFACE_NAME_BYTES).contains(&name.len()) {
+            let message = format!(
+                "invalid name {name:?}, use the name of an interface, which has 1 to {MAX_INTERFACE_NAME_BYTES} bytes"
+            );
+            return Err(path.field("interface").field("name").error(message));
+        }
+        Ok(AdvertisedAddresses::Interface(name.clone()))
     }
 
     fn read_services(

@@ -104,8 +104,8 @@ fn each_kind_of_service_address_gets_an_entry_with_the_attributes() {
 fn what_announces_less_than_it_says_is_a_warning() {
     let cases = [
         (
-            json!({"advertisementType": "Interface", "interface": {"name": "lo"}}),
-            "not supported",
+            json!({"advertisementType": "CiliumPodIPPool", "selector": {}}),
+            "use PodCIDR",
         ),
         (
             json!({"advertisementType": "Service", "service": {"addresses": ["ExternalIP"]}}),

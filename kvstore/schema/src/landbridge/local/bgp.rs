@@ -282,6 +282,8 @@ pub enum AdvertisedAddresses {
     LoadBalancerIps(Selector),
     ExternalIps(Selector),
     ClusterIps(Selector),
+    /// The addresses of the announcing node's interface with this name.
+    Interface(String),
 }
 
 /// The path attributes that an administrator can give to a route.
