@@ -11,10 +11,10 @@ use std::collections::BTreeSet;
 
 use landbridge_kvstore_client::{ClientError, KvClient};
 use landbridge_kvstore_schema::{
-    Area, AuthenticationRules, CLUSTER_CONFIG_PREFIX, ClusterName, Confirmations, Drains, Epoch,
-    KeyPrefix, Keyspace, Kind, LandbridgeKey, PartialCopy, StalePeer, TrustBundle, WantedLabels,
-    certificate_request_key, cluster_config_key, lost_cache_key, signed_certificate_key,
-    synced_prefix,
+    Area, AuthenticationRules, CLUSTER_CONFIG_PREFIX, ClusterName, Confirmations, DnsNames, Drains,
+    Epoch, KeyPrefix, Keyspace, Kind, LandbridgeKey, PartialCopy, StalePeer, TrustBundle,
+    WantedLabels, certificate_request_key, cluster_config_key, lost_cache_key,
+    signed_certificate_key, synced_prefix,
 };
 use tracing::info;
 
@@ -73,6 +73,7 @@ pub(crate) async fn purge(local_store: &KvClient, peer: &ClusterName) -> Result<
         Confirmations::copy_key(peer),
         StalePeer::key(peer),
         Drains::copy_key(peer),
+        DnsNames::copy_key(peer),
         WantedLabels::copy_key(peer),
         TrustBundle::copy_key(peer),
         AuthenticationRules::copy_key(peer),

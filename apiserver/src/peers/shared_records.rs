@@ -4,6 +4,7 @@
 //! ```text
 //! peer's store: landbridge/shared/drains        ──► admission ──► landbridge/local/peer-drains/<peer>
 //!               landbridge/shared/wanted-labels ──► admission ──► landbridge/local/peer-wanted-labels/<peer>
+//!               landbridge/shared/dns-names ──────► admission ──► landbridge/local/peer-dns-names/<peer>
 //!               landbridge/shared/trust-bundle ───► admission ──► landbridge/local/peer-trust-bundles/<peer>
 //!               …/shared/authentication-rules ────► admission ──► landbridge/local/peer-authentication-rules/<peer>
 //!               …/shared/confirmations/<this> ────► admission ──► landbridge/local/confirmations/<peer>
@@ -18,15 +19,15 @@ use std::sync::Arc;
 use landbridge_daemon::chain;
 use landbridge_kvstore_client::{Backoff, ClientError, KvClient};
 use landbridge_kvstore_schema::{
-    AuthenticationRules, ClusterName, Confirmations, Drains, TrustBundle, WantedLabels,
+    AuthenticationRules, ClusterName, Confirmations, DnsNames, Drains, TrustBundle, WantedLabels,
 };
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
 use landbridge_kvstore_peers::admission::{
-    admit_authentication_rules, admit_client_view, admit_confirmations, admit_drains,
-    admit_trust_bundle, admit_version, admit_wanted_labels,
+    admit_authentication_rules, admit_client_view, admit_confirmations, admit_dns_names,
+    admit_drains, admit_trust_bundle, admit_version, admit_wanted_labels,
 };
 use landbridge_kvstore_peers::shared_view::{SharedRecords, SharedValue, SharedView};
 use landbridge_kvstore_peers::state::PeerState;
@@ -34,6 +35,7 @@ use landbridge_kvstore_peers::state::PeerState;
 #[derive(Clone, Copy, Debug)]
 enum Record {
     Drains,
+    DnsNames,
     WantedLabels,
     TrustBundle,
     AuthenticationRules,
@@ -56,6 +58,7 @@ impl RecordCopier {
     pub(super) async fn run(self) {
         tokio::join!(
             self.follow(Record::Drains),
+            self.follow(Record::DnsNames),
             self.follow(Record::WantedLabels),
             self.follow(Record::TrustBundle),
             self.follow(Record::AuthenticationRules),
@@ -113,6 +116,7 @@ impl RecordCopier {
                 .as_ref()
                 .map(|shared| match kind {
                     Record::Drains => shared.drains.clone(),
+                    Record::DnsNames => shared.dns_names.clone(),
                     Record::WantedLabels => shared.wanted_labels.clone(),
                     Record::TrustBundle => shared.trust_bundle.clone(),
                     Record::AuthenticationRules => shared.authentication_rules.clone(),
@@ -174,13 +178,16 @@ impl RecordCopier {
                 WantedLabels::copy_key(&self.peer),
                 published.map(admit_wanted_labels).transpose(),
             ),
-            // This record says which of this cluster's changes the peer's nodes have applied. Keep
-            // the local copy if the record is missing: the peer's store may have been rebuilt, and
-            // the last confirmation still holds.
-            Record::Confirmations if published.is_none() => return Ok(()),
+            // Keep the local copy if one of these records is missing: the peer's store may have been
+            // rebuilt, while its last confirmation still holds, and it still serves its names.
+            Record::Confirmations | Record::DnsNames if published.is_none() => return Ok(()),
             Record::Confirmations => (
                 Confirmations::copy_key(&self.peer),
                 published.map(admit_confirmations).transpose(),
+            ),
+            Record::DnsNames => (
+                DnsNames::copy_key(&self.peer),
+                published.map(admit_dns_names).transpose(),
             ),
             Record::TrustBundle => (
                 TrustBundle::copy_key(&self.peer),

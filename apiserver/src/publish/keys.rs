@@ -7,10 +7,11 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    Area, AuthenticationRules, ClientKey, Confirmations, DirectPeer, Epoch, GatewayLease, Keyspace,
-    NamespacedName, NodeGateways, Policy, RetiredKeys, ReuseRecord, SharedFacts, StalePeer,
-    TrustBundle, WantedLabels, cluster_config_key, is_local_traffic_key, load_balancer_ips_prefix,
-    node_port_prefix, pod_cidr_prefix, service_address_prefix, synced_prefix,
+    Area, AuthenticationRules, ClientKey, Confirmations, DirectPeer, DnsNames, Epoch, GatewayLease,
+    Keyspace, NamespacedName, NodeGateways, Policy, RetiredKeys, ReuseRecord, SharedFacts,
+    StalePeer, TrustBundle, WantedLabels, cluster_config_key, is_local_traffic_key,
+    load_balancer_ips_prefix, node_port_prefix, pod_cidr_prefix, service_address_prefix,
+    synced_prefix,
 };
 use landbridge_objects::{Objects, PolicyName};
 
@@ -50,6 +51,7 @@ impl ProtectedRecords {
             || key == Epoch::KEY
             || StalePeer::prefix().contains(key.as_bytes())
             || Confirmations::copies().contains(key.as_bytes())
+            || DnsNames::copies().contains(key.as_bytes())
             || WantedLabels::copies().contains(key.as_bytes())
             || TrustBundle::copies().contains(key.as_bytes())
             || AuthenticationRules::copies().contains(key.as_bytes())

@@ -26,10 +26,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use landbridge_kvstore_schema::{
     AddressType, AuthenticationRules, ClientView, ClusterId, ClusterName, ClusterService,
-    Confirmations, Drains, EncryptionMode, ExportedService, Forwarding, Identity, InvalidClusterId,
-    IpIdentityPair, IpPrefix, Keyspace, Kind, LandbridgeRecord, MaxClusters, Node, NodeAddress,
-    Origin, Peer, Protocol, RecordError, RecordName, Rejection, SharedFacts, Translation,
-    TrustBundle, WantedLabels, has_tunnel_addresses,
+    Confirmations, DnsNames, Drains, EncryptionMode, ExportedService, Forwarding, Identity,
+    InvalidClusterId, IpIdentityPair, IpPrefix, Keyspace, Kind, LandbridgeRecord, MaxClusters,
+    Node, NodeAddress, Origin, Peer, Protocol, RecordError, RecordName, Rejection, SharedFacts,
+    Translation, TrustBundle, WantedLabels, has_tunnel_addresses,
 };
 
 use super::node_cidrs::{allows, needed_addresses};
@@ -167,6 +167,15 @@ pub fn admit_confirmations(value: &[u8]) -> Result<Vec<u8>, RecordError> {
 pub fn admit_wanted_labels(value: &[u8]) -> Result<Vec<u8>, RecordError> {
     let labels = WantedLabels::decode(&WantedLabels::key().to_string(), value)?;
     Ok(WantedLabels::limited(labels.keys, WantedLabels::MAX_KEYS).encode())
+}
+
+/// Validates the DNS names that a peer cluster serves, and returns the value to copy to the local
+/// store. Whether the peer may serve a name is decided when the zone is built.
+///
+/// # Errors
+/// [`RecordError`] if the record is invalid or too large.
+pub fn admit_dns_names(value: &[u8]) -> Result<Vec<u8>, RecordError> {
+    Ok(DnsNames::decode_of_peer(value)?.encode())
 }
 
 /// Validates a peer cluster's CA bundle and returns the value to copy to the local store. Drops

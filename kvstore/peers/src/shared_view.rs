@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use landbridge_kvstore_client::{FeedEvent, KvClient};
 use landbridge_kvstore_schema::{
-    Area, AuthenticationRules, ClientView, ClusterName, Confirmations, Drains, SharedFacts,
-    StoreEndpoints, TrustBundle, WantedLabels, certificate_request_key, signed_certificate_key,
+    Area, AuthenticationRules, ClientView, ClusterName, Confirmations, DnsNames, Drains,
+    SharedFacts, StoreEndpoints, TrustBundle, WantedLabels, certificate_request_key,
+    signed_certificate_key,
 };
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -44,6 +45,7 @@ pub struct SharedRecords {
     pub is_current: bool,
     pub facts: SharedValue,
     pub drains: SharedValue,
+    pub dns_names: SharedValue,
     pub wanted_labels: SharedValue,
     pub trust_bundle: SharedValue,
     pub authentication_rules: SharedValue,
@@ -143,7 +145,7 @@ struct WatchedKey {
 
 /// Applies the events of one list-and-watch session to the view of a peer's shared records.
 struct Reader<'a> {
-    keys: [WatchedKey; 10],
+    keys: [WatchedKey; 11],
     /// The peer's shared records that the initial listing has returned so far, or `None` once the
     /// listing is complete and published.
     listed: Option<SharedRecords>,
@@ -161,6 +163,10 @@ impl<'a> Reader<'a> {
             WatchedKey {
                 key: Drains::key().to_string(),
                 field: |records| &mut records.drains,
+            },
+            WatchedKey {
+                key: DnsNames::key().to_string(),
+                field: |records| &mut records.dns_names,
             },
             WatchedKey {
                 key: WantedLabels::key().to_string(),

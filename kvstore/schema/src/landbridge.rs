@@ -14,6 +14,8 @@
 //! landbridge/local/peer-drains/<peer>              Drains          copy of the peer's record
 //! landbridge/shared/wanted-labels                  WantedLabels    labels of other clusters' pods that policies need
 //! landbridge/local/peer-wanted-labels/<peer>       WantedLabels    copy of the peer's record
+//! landbridge/shared/dns-names                      DnsNames        names at which external clients reach the cluster
+//! landbridge/local/peer-dns-names/<peer>           DnsNames        copy of the peer's record
 //! landbridge/shared/trust-bundle                   TrustBundle     CAs of the cluster's workloads
 //! landbridge/local/peer-trust-bundles/<peer>       TrustBundle     copy of the peer's record
 //! landbridge/shared/authentication-rules           AuthenticationRules   connections with other clusters that have mTLS
@@ -70,6 +72,7 @@
 
 mod authentication;
 mod config;
+mod dns;
 mod encryption;
 mod epochs;
 mod forwarding;
@@ -91,6 +94,7 @@ pub use config::{
     pod_cidr_key, pod_cidr_prefix, requested_peer_key_key, requested_peer_keys_prefix,
     service_address_key, service_address_prefix,
 };
+pub use dns::{DnsNames, DnsTarget, HostName, InvalidHostName, NameHealth, ServedName, ServiceDns};
 pub use encryption::{
     ClusterEncryption, EncryptionMode, InvalidPublicKey, NodeKeys, PublicKey, RetiredKeys,
     WIREGUARD_PORT,

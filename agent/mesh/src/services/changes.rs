@@ -273,6 +273,7 @@ impl Services<'_> {
         let only_cluster_ips = ExternalAccess {
             serves_cluster_ips: service.external.serves_cluster_ips,
             routable: service.external.routable.clone(),
+            dns: service.external.dns.clone(),
             ..ExternalAccess::default()
         };
 

@@ -64,6 +64,10 @@ pub const SHARING_NAMESPACES: [&str; 2] = [
     "lbipam.cilium.io/sharing-cross-namespace",
     "io.cilium/lb-ipam-sharing-cross-namespace",
 ];
+/// Service: its names in the cluster's [DNS zone](../global-dns.md), separated by commas.
+pub const DNS_NAMES: &str = "landbridge.io/dns-names";
+/// Service: what its DNS names point to, either IP addresses that are separated by commas, or one host name. Default: its load balancer.
+pub const DNS_TARGET: &str = "landbridge.io/dns-target";
 /// Service: the older form of `spec.loadBalancerSourceRanges`, separated by commas.
 pub const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 

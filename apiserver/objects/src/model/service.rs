@@ -1,6 +1,7 @@
 //! The validated form of a Kubernetes `Service`.
 
 mod cluster_ips;
+mod dns;
 mod external;
 mod load_balancer;
 mod load_balancing;

@@ -194,6 +194,8 @@ fn external_access_is_in_the_service_json() {
         }],
         traffic: TrafficPolicy::Local,
         external: ExternalAccess {
+            serves_cluster_ips: false,
+            dns: None,
             assigned: std::collections::BTreeSet::new(),
             addresses: ["203.0.113.9", "2001:db8::9"]
                 .map(|text| text.parse().unwrap())

@@ -116,6 +116,7 @@ pub(super) fn external(
         announced_external_ips: BTreeSet::new(),
         announcers: BTreeSet::new(),
         routable: None,
+        dns: None,
         serves_cluster_ips: false,
         traffic,
         source_ranges: source_ranges(object, spec, service_type)?,

@@ -267,7 +267,7 @@ fn annotation<T>(
     }
 }
 
-fn annotation_error(name: &str, message: String) -> FieldError {
+pub(super) fn annotation_error(name: &str, message: String) -> FieldError {
     FieldPath::of(&["metadata", "annotations", name]).error(message)
 }
 

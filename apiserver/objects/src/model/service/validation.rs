@@ -9,6 +9,7 @@ use landbridge_kvstore_schema::{
 };
 
 use super::cluster_ips::cluster_ips;
+use super::dns::service_dns;
 use super::external::{
     ServiceType, external, external_ips, load_balancers, node_port, traffic_policy,
 };
@@ -16,9 +17,9 @@ use super::load_balancer::validation::load_balancer;
 use super::load_balancing::{REQUEST_SETTINGS, failover_settings, load_balancing};
 use super::types;
 use crate::model::annotations::{
-    AFFINITY, ALGORITHM, CONNECT_TRIES, EJECT_AFTER, EJECTION_TIME, GLOBAL, MAX_CONNECTIONS,
-    MAX_EJECTED, MAX_ERRORS, MIN_HEALTHY, ORDER, PER_REQUEST, SHARED, SLOW_START, SYNC_SLICES,
-    WEIGHTS,
+    AFFINITY, ALGORITHM, CONNECT_TRIES, DNS_NAMES, DNS_TARGET, EJECT_AFTER, EJECTION_TIME, GLOBAL,
+    MAX_CONNECTIONS, MAX_EJECTED, MAX_ERRORS, MIN_HEALTHY, ORDER, PER_REQUEST, SHARED, SLOW_START,
+    SYNC_SLICES, WEIGHTS,
 };
 use crate::model::fields::{
     FieldError, FieldPath, Warnings, check_annotations, labels, namespaced_name, port, protocol,
@@ -55,7 +56,7 @@ impl Service {
             .ok_or_else(|| path.error("the service has no spec"))?;
         let service_type = ServiceType::of(spec)?;
         let cluster_ips = cluster_ips(spec, service_type)?;
-        let external = external(&object, spec, service_type, &cluster_ips, warnings)?;
+        let mut external = external(&object, spec, service_type, &cluster_ips, warnings)?;
 
         let annotations = object.metadata.annotations.clone().unwrap_or_default();
         check_service_annotations(&annotations, warnings);
@@ -68,6 +69,9 @@ impl Service {
             .is_some_and(|value| value.eq_ignore_ascii_case("true"));
         let affinity = affinity(&annotations, warnings);
         let balance = load_balancing(spec, &annotations, warnings)?;
+
+        let load_balancers = load_balancers(&object, service_type);
+        external.dns = service_dns(&annotations, &load_balancers, &external.addresses, warnings);
 
         let name = namespaced_name(&object.metadata)?;
         let ports = ports(spec, service_type)?;
@@ -111,7 +115,7 @@ impl Service {
                 external
             },
             cluster_ips,
-            load_balancers: load_balancers(&object, service_type),
+            load_balancers,
             load_balancer: load_balancer(&object, spec, service_type, warnings),
             labels: labels(object.metadata.labels)?,
         }))
@@ -133,6 +137,8 @@ fn check_service_annotations(annotations: &BTreeMap<String, String>, warnings: &
         MAX_EJECTED,
         MAX_ERRORS,
         PER_REQUEST,
+        DNS_NAMES,
+        DNS_TARGET,
     ];
     let known_names = [&AFFINITY[..], &settings[..], &REQUEST_SETTINGS[..]].concat();
     let switches = [GLOBAL[0], GLOBAL[1], SHARED[0], SHARED[1], SYNC_SLICES];

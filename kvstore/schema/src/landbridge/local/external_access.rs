@@ -99,6 +99,9 @@ pub struct ExternalAccess {
     /// BGP, and for a service without such addresses.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub routable: Option<Box<RoutableService>>,
+    /// The service's names and public addresses for [DNS](crate::DnsNames), if it has any.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub dns: Option<Box<crate::ServiceDns>>,
     /// Whether external clients also reach the service at its cluster IPs. As in Cilium,
     /// `internalTrafficPolicy` selects their backends.
     #[serde(default, skip_serializing_if = "is_default")]
