@@ -175,10 +175,16 @@ impl LocalService {
     /// Ranks the backends in `cluster` for clients in `client_cluster`, with 0 as the most
     /// preferred rank. The failover order takes precedence over the affinity.
     pub fn preference(&self, client_cluster: &ClusterName, cluster: &ClusterName) -> usize {
-        if !self.global {
-            return 0;
+        if self.global {
+            self.rank(client_cluster, cluster)
+        } else {
+            0
         }
+    }
 
+    /// Like [`LocalService::preference`], but also for a service that is not global. DNS can send
+    /// clients to the other clusters of such a service.
+    pub fn rank(&self, client_cluster: &ClusterName, cluster: &ClusterName) -> usize {
         let is_local = client_cluster == cluster;
         let order = &self.balance.failover.order;
         if !order.is_empty() {

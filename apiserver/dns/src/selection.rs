@@ -1,0 +1,242 @@
+//! Divides the clients of a name among the clusters that serve it.
+//!
+//! Only the clusters with the best [`Standing`] get clients. Among them, weights and the order apply as
+//! they do for pods (`docs/failover.md`).
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use landbridge_kvstore_schema::{
+    ClusterName, DnsTarget, LocalService, NameHealth, NamespacedName, Ramp, ServedName,
+};
+
+use crate::MeshView;
+
+/// What this cluster knows about a connected cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum PeerCondition {
+    Reachable,
+    /// Its nodes respond, but its records are outdated.
+    Stale,
+    Unreachable,
+}
+
+/// How suitable a cluster is for the clients of a name. Earlier variants are better.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Standing {
+    Healthy,
+    Forwarding,
+    Stale,
+    WeightZero,
+    Degraded,
+    Drained,
+    Down,
+    Unreachable,
+}
+
+/// A cluster that serves a name.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Candidate {
+    pub cluster: ClusterName,
+    pub served: ServedName,
+    pub standing: Standing,
+    /// The cluster's share of the answers with IPv4 addresses, in thousandths.
+    pub ipv4_share: u32,
+    pub ipv6_share: u32,
+    /// Clusters with a lower rank are preferred.
+    rank: usize,
+    weight: u32,
+    /// The share of the clients that the cluster can take despite drains and failed backends, in
+    /// thousandths.
+    capacity: u32,
+}
+
+/// The order and the weights of a name.
+struct Preferences<'a> {
+    service: Option<&'a LocalService>,
+    weights: BTreeMap<ClusterName, u32>,
+}
+
+impl Standing {
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Healthy => "healthy",
+            Self::Forwarding => "only forwards",
+            Self::Stale => "stale",
+            Self::WeightZero => "weight 0",
+            Self::Degraded => "degraded",
+            Self::Drained => "drained",
+            Self::Down => "no backends",
+            Self::Unreachable => "unreachable",
+        }
+    }
+
+    pub const fn can_serve(self) -> bool {
+        !matches!(self, Self::Down | Self::Unreachable)
+    }
+}
+
+impl Candidate {
+    fn has_family(&self, is_ipv4: bool) -> bool {
+        match &self.served.target {
+            DnsTarget::Alias(_) => true,
+            DnsTarget::Addresses(addresses) => addresses
+                .iter()
+                .map(IpAddr::is_ipv4)
+                .any(|other| other == is_ipv4),
+        }
+    }
+}
+
+/// Rates the clusters that serve a name, and gives each its share. This cluster has to come first if it
+/// serves the name, because its own settings decide.
+pub(crate) fn select(
+    mesh: &MeshView<'_>,
+    clusters: Vec<(ClusterName, ServedName)>,
+) -> Vec<Candidate> {
+    let Some((_, first)) = clusters.first() else {
+        return Vec::new();
+    };
+    let preferences = Preferences::of(mesh, first);
+
+    // A cluster that only forwards needs backends somewhere. Any cluster with the name would say so.
+    let may_have_other_backends = mesh.peers.iter().any(|(peer, condition)| {
+        *condition != PeerCondition::Unreachable && clusters.iter().all(|(name, _)| name != peer)
+    });
+
+    let mut candidates = Vec::new();
+    for (cluster, served) in clusters {
+        let drain_shares = served
+            .services()
+            .map(|service| mesh.traffic.share(service, &cluster, None, mesh.now_millis));
+        let drain_share = drain_shares.min().unwrap_or(Ramp::ALL);
+        let weight = preferences.weights.get(&cluster).copied();
+
+        let by_health = match served.health {
+            NameHealth::Serving => Standing::Healthy,
+            NameHealth::Forwarding if may_have_other_backends => Standing::Forwarding,
+            NameHealth::Degraded => Standing::Degraded,
+            NameHealth::Forwarding | NameHealth::Down => Standing::Down,
+        };
+        let by_condition = match mesh.peers.get(&cluster) {
+            Some(PeerCondition::Stale) => Standing::Stale,
+            Some(PeerCondition::Unreachable) => Standing::Unreachable,
+            Some(PeerCondition::Reachable) | None => Standing::Healthy,
+        };
+        let by_operator = if drain_share == 0 {
+            Standing::Drained
+        } else if weight == Some(0) {
+            Standing::WeightZero
+        } else {
+            Standing::Healthy
+        };
+
+        candidates.push(Candidate {
+            standing: by_health.max(by_condition).max(by_operator),
+            ipv4_share: 0,
+            ipv6_share: 0,
+            rank: preferences.rank(mesh.cluster, &cluster),
+            weight: weight.unwrap_or(1).max(1),
+            capacity: (served.capacity.min(Ramp::ALL) * drain_share / Ramp::ALL).max(1),
+            cluster,
+            served,
+        });
+    }
+
+    let ipv4_shares = shares(&candidates, true);
+    let ipv6_shares = shares(&candidates, false);
+    for (index, candidate) in candidates.iter_mut().enumerate() {
+        candidate.ipv4_share = ipv4_shares[index];
+        candidate.ipv6_share = ipv6_shares[index];
+    }
+    candidates
+}
+
+/// Returns the share of each candidate in one IP family, in thousandths.
+///
+/// The best standing is that of both families. Otherwise, clients with both families would keep using a
+/// drained cluster that is the only one with IPv6.
+fn shares(candidates: &[Candidate], is_ipv4: bool) -> Vec<u32> {
+    let standings = candidates.iter().map(|candidate| candidate.standing);
+    let best = standings.min().filter(|best| best.can_serve());
+
+    let mut ranks: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
+    let mut parts = vec![0_u64; candidates.len()];
+    for (index, candidate) in candidates.iter().enumerate() {
+        if !candidate.has_family(is_ipv4) {
+            continue;
+        }
+
+        match best {
+            // The health checks may be wrong, so all clusters are better than no answer.
+            None => parts[index] = 1,
+            Some(best) if candidate.standing == best => {
+                ranks.entry(candidate.rank).or_default().push(index);
+            }
+            Some(_) => {}
+        }
+    }
+
+    // Each rank takes what it can, and leaves the rest to the next one.
+    let mut remaining = Ramp::ALL;
+    for members in ranks.into_values() {
+        let capacities = members.iter().map(|index| candidates[*index].capacity);
+        let taken = remaining.min(capacities.max().unwrap_or_default());
+        remaining -= taken;
+
+        let pull = |index: usize| {
+            u64::from(candidates[index].weight) * u64::from(candidates[index].capacity)
+        };
+        let total_pull: u64 = members.iter().copied().map(pull).sum();
+        for index in members {
+            parts[index] = (u64::from(taken * Ramp::ALL) * pull(index)).div_ceil(total_pull);
+        }
+    }
+
+    let total: u64 = parts.iter().sum();
+    let thousandths = |part: u64| {
+        let share = (part * u64::from(Ramp::ALL) + total / 2) / total.max(1);
+        u32::try_from(share)
+            .unwrap_or(Ramp::ALL)
+            .max(u32::from(part > 0))
+    };
+    parts.into_iter().map(thousandths).collect()
+}
+
+impl<'a> Preferences<'a> {
+    /// Takes the settings of the first service of the name that has any in this cluster.
+    fn of(mesh: &MeshView<'a>, served: &ServedName) -> Self {
+        let of_service = |name: &NamespacedName| {
+            let service = mesh.services.get(name).copied()?;
+            let weights = match mesh.traffic.clients.weights.get(name) {
+                Some(ramps) => ramps
+                    .iter()
+                    .map(|(cluster, ramp)| (cluster.clone(), ramp.at(mesh.now_millis)))
+                    .collect(),
+                None => service.balance.weights.clone(),
+            };
+
+            let has_order =
+                !service.balance.failover.order.is_empty() || service.has_relative_preference();
+            (has_order || !weights.is_empty()).then_some(Self {
+                service: Some(service),
+                weights,
+            })
+        };
+
+        served.services().find_map(of_service).unwrap_or(Self {
+            service: None,
+            weights: BTreeMap::new(),
+        })
+    }
+
+    /// Clusters with a weight come before all others.
+    fn rank(&self, own_cluster: &ClusterName, cluster: &ClusterName) -> usize {
+        if self.weights.contains_key(cluster) {
+            return 0;
+        }
+        1 + self
+            .service
+            .map_or(0, |service| service.rank(own_cluster, cluster))
+    }
+}
