@@ -82,6 +82,7 @@ use crate::agents::AgentConnections;
 use crate::agents::relay::Relay;
 use crate::backup::BackupState;
 use crate::cluster::{ClusterSettings, ObjectSource};
+use crate::dns::DnsState;
 use crate::peers::PeerStates;
 use crate::peers::shared_keys::SharedKeys;
 use crate::peers::tunnel::Tunnels;
@@ -118,6 +119,7 @@ pub struct AdminContext {
     pub source_problems: watch::Receiver<Vec<String>>,
     pub store_space: watch::Receiver<StoreSpace>,
     pub backup: BackupState,
+    pub dns: DnsState,
     /// Serialises the steps that connect and disconnect clusters.
     pub connect_lock: Mutex<()>,
 }

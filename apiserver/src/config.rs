@@ -7,6 +7,7 @@ use landbridge_daemon::with_environment_variable;
 use crate::admin::AdminArgs;
 use crate::agents::certificates::IssuerArgs;
 use crate::cluster::{ApiArgs, ClusterArgs, ClusterSettings, NetworkArgs};
+use crate::dns::{DnsArgs, DnsSettings};
 use crate::peers::PeerArgs;
 use crate::status_port::StatusArgs;
 use crate::store::StoreArgs;
@@ -41,6 +42,8 @@ pub struct ServeArgs {
     #[command(flatten)]
     pub admin: AdminArgs,
     #[command(flatten)]
+    dns: DnsArgs,
+    #[command(flatten)]
     status: StatusArgs,
 }
 
@@ -57,6 +60,7 @@ pub struct Config {
     pub(crate) peers: PeerArgs,
     pub(crate) issuer: IssuerArgs,
     pub(crate) admin: AdminArgs,
+    pub(crate) dns: Option<DnsSettings>,
     pub(crate) status: StatusArgs,
 }
 
@@ -74,12 +78,14 @@ impl TryFrom<ServeArgs> for Config {
             .flatten()
             .map(|address| address.port())
             .collect();
+        let dns = args.dns.validate()?;
         let cluster = ClusterSettings::new(
             args.cluster,
             args.network,
             args.apis,
             args.store,
             server_ports,
+            dns.is_some(),
         )?;
 
         Ok(Self {
@@ -87,6 +93,7 @@ impl TryFrom<ServeArgs> for Config {
             peers: args.peers,
             issuer: args.issuer,
             admin: args.admin,
+            dns,
             status: args.status,
         })
     }

@@ -27,6 +27,7 @@ pub mod agents;
 pub mod backup;
 
 pub mod controllers;
+pub mod dns;
 
 pub mod peers;
 pub mod publish;

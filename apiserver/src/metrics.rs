@@ -8,6 +8,7 @@ use std::time::{Instant, SystemTime};
 use landbridge_checks as checks;
 use landbridge_daemon::metrics::collector::Collector;
 use landbridge_daemon::metrics::encoding::DescriptorEncoder;
+use landbridge_daemon::metrics::metrics::counter::ConstCounter;
 use landbridge_daemon::metrics::metrics::gauge::ConstGauge;
 use landbridge_daemon::metrics::metrics::histogram::Histogram;
 use landbridge_daemon::metrics::{Unit, encode_certificates, encode_samples};
@@ -18,6 +19,7 @@ use tokio::sync::watch;
 
 use crate::backup::BackupState;
 use crate::cluster::ClusterContext;
+use crate::dns::DnsState;
 use crate::peers::key_files::KeyFiles;
 use crate::peers::{PeerStates, RunningPeers, limits};
 use crate::publish::{PublisherState, Publishing};
@@ -32,6 +34,7 @@ pub(crate) struct MetricSources {
     /// Messages that describe what is wrong with the cluster's Kubernetes objects.
     pub(crate) invalid_objects: watch::Receiver<Vec<String>>,
     pub(crate) backup: BackupState,
+    pub(crate) dns: DnsState,
     pub(crate) publisher: watch::Receiver<PublisherState>,
     pub(crate) publisher_pass_seconds: Histogram,
     pub(crate) peers: PeerStates,
@@ -48,12 +51,14 @@ impl MetricSources {
         publishing: &Publishing,
         peers: &RunningPeers,
         backup: &BackupState,
+        dns: &DnsState,
     ) -> Self {
         Self {
             store: cluster.store.members(),
             store_space: cluster.store.space(),
             invalid_objects: publishing.problems.clone(),
             backup: backup.clone(),
+            dns: dns.clone(),
             publisher: publishing.state.clone(),
             publisher_pass_seconds: publishing.pass_seconds.clone(),
             peers: peers.states.clone(),
@@ -89,7 +94,49 @@ impl MetricSources {
         self.encode_problems(encoder)?;
         self.encode_traffic(encoder, unix_millis(SystemTime::now()))?;
         self.encode_limits(encoder)?;
+        self.encode_dns(encoder)?;
         self.encode_peers(encoder, now)
+    }
+
+    fn encode_dns(&self, encoder: &mut DescriptorEncoder<'_>) -> fmt::Result {
+        let counts = self
+            .dns
+            .queries
+            .iter()
+            .flat_map(|queries| queries.by_result());
+        let samples = counts
+            .map(|(result, count)| ([("result", result.to_owned())], ConstCounter::new(count)));
+        let help = "DNS queries by result: answered, nonexistent, refused, invalid, or limited by the rate limit";
+        encode_samples(
+            encoder,
+            "landbridge_apiserver_dns_queries",
+            help,
+            None,
+            samples,
+        )?;
+
+        let zone = self.dns.zone.borrow().clone();
+        let names = zone.iter().flat_map(|zone| &zone.names);
+        let samples = names.flat_map(|(name, candidates)| {
+            candidates.iter().map(move |candidate| {
+                let labels = [
+                    ("name", name.to_string()),
+                    ("target_cluster", candidate.cluster.to_string()),
+                ];
+                (
+                    labels,
+                    ConstGauge::new(f64::from(candidate.share) / f64::from(Ramp::ALL)),
+                )
+            })
+        });
+        let help = "Fraction of the clients of a DNS name that this replica sends to a cluster";
+        encode_samples(
+            encoder,
+            "landbridge_apiserver_dns_share_ratio",
+            help,
+            None,
+            samples,
+        )
     }
 
     /// Encodes how much of each limit the connected clusters use.
@@ -199,6 +246,7 @@ impl MetricSources {
             ),
             (&checks::BACKUP, self.backup.problems().len()),
             (&checks::OBJECTS, self.invalid_objects.borrow().len()),
+            (&checks::DNS, self.dns.problems().len()),
         ];
         let problems = problems.map(|(check, count)| {
             (
@@ -493,6 +541,7 @@ mod tests {
             .unwrap();
         let (_objects, invalid_objects) = watch::channel(vec!["a mistake".to_owned()]);
         let measured = MetricSources {
+            dns: DnsState::default(),
             store: StoreMembers::of(engine.clone()),
             invalid_objects,
             drains: watch::channel(None).1,

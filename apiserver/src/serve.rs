@@ -24,7 +24,7 @@ use crate::metrics::MetricSources;
 use crate::status_port::{StatusPort, follow_leader};
 use crate::store::LocalStore;
 use crate::store::data_dir::DataDir;
-use crate::{backup, controllers, naming, peers, publish, store};
+use crate::{backup, controllers, dns, naming, peers, publish, store};
 
 /// A running apiserver.
 pub struct Apiserver {
@@ -142,6 +142,15 @@ impl Apiserver {
             backup_copies.report_peers(peers.states.clone(), role.is_publisher.clone());
         peer_tasks.spawn_cancellable("status of MeshPeers", peer_reports);
 
+        let dns = dns::start(
+            &cluster,
+            config.dns.as_ref(),
+            role,
+            peers.states.clone(),
+            backup.admission(),
+            &mut peer_tasks,
+        );
+
         let backup = backup::start(
             &cluster,
             backup,
@@ -152,11 +161,11 @@ impl Apiserver {
         );
 
         // The metrics and the admin API start last, because they report on all other parts.
-        let metric_sources = MetricSources::new(&cluster, &publishing, &peers, &backup);
+        let metric_sources = MetricSources::new(&cluster, &publishing, &peers, &backup, &dns);
         let _ = status.metric_sources.set(metric_sources);
 
         let mut admin_tasks = Tasks::new();
-        let admin = AdminContext::new(&cluster, &config.admin, publishing, peers, backup);
+        let admin = AdminContext::new(&cluster, &config.admin, publishing, peers, backup, dns);
         let sockets = admin::start(Arc::new(admin), cluster.kubernetes, &mut admin_tasks).await?;
 
         info!(
@@ -214,6 +223,9 @@ fn check_addresses(config: &Config) -> anyhow::Result<()> {
     check_listen("--listen", config.cluster.store.listen)?;
     if let Some(address) = config.admin.hubble_relay_listen {
         check_listen("--hubble-relay-listen", address)?;
+    }
+    if let Some(dns) = &config.dns {
+        dns.check_address()?;
     }
     Listeners::check(
         &config.admin.admin_socket,

@@ -413,6 +413,16 @@ A service that has no other healthy backends falls back to the drained backends;
 elsewhere, or undrain. Otherwise, a node has not confirmed the drain because its agent, its
 apiserver, or the connection between the stores is down."
 
+    DNS "M0507" Mesh "DNS names point to a healthy cluster"
+    "A name in the cluster's DNS zone is not answered, or no cluster can serve its clients.
+
+A Service, a Gateway or a route gets a name only if the chart value globalDNS.owners gives the name
+to its namespace and its cluster. Use the same owners in all clusters, because resolvers ask any of
+them. The Service also needs a load balancer address.
+
+If no cluster is healthy, the name points to all of them. `clusterctl status` shows the state of
+each cluster for each name."
+
     POLICY_READABLE "M0601" Policies "policies can be read"
     "Landbridge cannot determine which pods the policy applies to, and keeps enforcing its last
 valid version. If there is no valid version, all pods that the policy might select are

@@ -4,13 +4,12 @@
 //! they do for pods (`docs/failover.md`).
 
 use std::collections::BTreeMap;
-use std::net::IpAddr;
 
 use landbridge_kvstore_schema::{
-    ClusterName, DnsTarget, LocalService, NameHealth, NamespacedName, Ramp, ServedName,
+    ClusterName, LocalService, NameHealth, NamespacedName, Ramp, ServedName,
 };
 
-use crate::MeshView;
+use crate::{Claims, MeshView};
 
 /// What this cluster knows about a connected cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,9 +39,8 @@ pub struct Candidate {
     pub cluster: ClusterName,
     pub served: ServedName,
     pub standing: Standing,
-    /// The cluster's share of the answers with IPv4 addresses, in thousandths.
-    pub ipv4_share: u32,
-    pub ipv6_share: u32,
+    /// The cluster's share of the clients, in thousandths.
+    pub share: u32,
     /// Clusters with a lower rank are preferred.
     rank: usize,
     weight: u32,
@@ -53,7 +51,7 @@ pub struct Candidate {
 
 /// The order and the weights of a name.
 struct Preferences<'a> {
-    service: Option<&'a LocalService>,
+    service: &'a LocalService,
     weights: BTreeMap<ClusterName, u32>,
 }
 
@@ -76,14 +74,14 @@ impl Standing {
     }
 }
 
-impl Candidate {
-    fn has_family(&self, is_ipv4: bool) -> bool {
-        match &self.served.target {
-            DnsTarget::Alias(_) => true,
-            DnsTarget::Addresses(addresses) => addresses
-                .iter()
-                .map(IpAddr::is_ipv4)
-                .any(|other| other == is_ipv4),
+impl Claims {
+    /// Adds this cluster's own rank and weight to each of its names.
+    pub fn add_preferences(&mut self, mesh: &MeshView<'_>) {
+        for served in self.record.names.values_mut() {
+            if let Some(preferences) = Preferences::of(mesh, served) {
+                served.rank = preferences.rank(mesh.cluster, mesh.cluster);
+                served.weight = preferences.weights.get(mesh.cluster).copied();
+            }
         }
     }
 }
@@ -94,15 +92,25 @@ pub(crate) fn select(
     mesh: &MeshView<'_>,
     clusters: Vec<(ClusterName, ServedName)>,
 ) -> Vec<Candidate> {
-    let Some((_, first)) = clusters.first() else {
+    let Some((first_cluster, first)) = clusters.first() else {
         return Vec::new();
     };
     let preferences = Preferences::of(mesh, first);
+    let follows_peers = preferences.is_none() && first_cluster != mesh.cluster;
 
-    // A cluster that only forwards needs backends somewhere. Any cluster with the name would say so.
-    let may_have_other_backends = mesh.peers.iter().any(|(peer, condition)| {
-        *condition != PeerCondition::Unreachable && clusters.iter().all(|(name, _)| name != peer)
-    });
+    // A cluster that only forwards needs backends somewhere. A peer without the name may have some.
+    let mut reachable_peers = mesh
+        .peers
+        .iter()
+        .filter(|(_, condition)| **condition != PeerCondition::Unreachable);
+    let may_have_other_backends = clusters
+        .iter()
+        .any(|(name, served)| name == mesh.cluster && served.has_backends)
+        || reachable_peers.any(|(peer, _)| {
+            clusters
+                .iter()
+                .all(|(name, served)| name != peer || served.has_backends)
+        });
 
     let mut candidates = Vec::new();
     for (cluster, served) in clusters {
@@ -110,7 +118,14 @@ pub(crate) fn select(
             .services()
             .map(|service| mesh.traffic.share(service, &cluster, None, mesh.now_millis));
         let drain_share = drain_shares.min().unwrap_or(Ramp::ALL);
-        let weight = preferences.weights.get(&cluster).copied();
+        let (rank, weight) = match &preferences {
+            Some(own) => (
+                own.rank(mesh.cluster, &cluster),
+                own.weights.get(&cluster).copied(),
+            ),
+            None if follows_peers => (served.rank, served.weight),
+            None => (0, None),
+        };
 
         let by_health = match served.health {
             NameHealth::Serving => Standing::Healthy,
@@ -133,9 +148,8 @@ pub(crate) fn select(
 
         candidates.push(Candidate {
             standing: by_health.max(by_condition).max(by_operator),
-            ipv4_share: 0,
-            ipv6_share: 0,
-            rank: preferences.rank(mesh.cluster, &cluster),
+            share: 0,
+            rank,
             weight: weight.unwrap_or(1).max(1),
             capacity: (served.capacity.min(Ramp::ALL) * drain_share / Ramp::ALL).max(1),
             cluster,
@@ -143,30 +157,23 @@ pub(crate) fn select(
         });
     }
 
-    let ipv4_shares = shares(&candidates, true);
-    let ipv6_shares = shares(&candidates, false);
-    for (index, candidate) in candidates.iter_mut().enumerate() {
-        candidate.ipv4_share = ipv4_shares[index];
-        candidate.ipv6_share = ipv6_shares[index];
+    for (share, candidate) in shares(&candidates).into_iter().zip(&mut candidates) {
+        candidate.share = share;
     }
     candidates
 }
 
-/// Returns the share of each candidate in one IP family, in thousandths.
+/// Returns the share of each candidate, in thousandths.
 ///
-/// The best standing is that of both families. Otherwise, clients with both families would keep using a
-/// drained cluster that is the only one with IPv6.
-fn shares(candidates: &[Candidate], is_ipv4: bool) -> Vec<u32> {
+/// It is the same for both IP families. Otherwise, clients with both families would use a standby cluster
+/// that is the only one with IPv6.
+fn shares(candidates: &[Candidate]) -> Vec<u32> {
     let standings = candidates.iter().map(|candidate| candidate.standing);
     let best = standings.min().filter(|best| best.can_serve());
 
     let mut ranks: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
     let mut parts = vec![0_u64; candidates.len()];
     for (index, candidate) in candidates.iter().enumerate() {
-        if !candidate.has_family(is_ipv4) {
-            continue;
-        }
-
         match best {
             // The health checks may be wrong, so all clusters are better than no answer.
             None => parts[index] = 1,
@@ -205,7 +212,7 @@ fn shares(candidates: &[Candidate], is_ipv4: bool) -> Vec<u32> {
 
 impl<'a> Preferences<'a> {
     /// Takes the settings of the first service of the name that has any in this cluster.
-    fn of(mesh: &MeshView<'a>, served: &ServedName) -> Self {
+    fn of(mesh: &MeshView<'a>, served: &ServedName) -> Option<Self> {
         let of_service = |name: &NamespacedName| {
             let service = mesh.services.get(name).copied()?;
             let weights = match mesh.traffic.clients.weights.get(name) {
@@ -218,16 +225,10 @@ impl<'a> Preferences<'a> {
 
             let has_order =
                 !service.balance.failover.order.is_empty() || service.has_relative_preference();
-            (has_order || !weights.is_empty()).then_some(Self {
-                service: Some(service),
-                weights,
-            })
+            (has_order || !weights.is_empty()).then_some(Self { service, weights })
         };
 
-        served.services().find_map(of_service).unwrap_or(Self {
-            service: None,
-            weights: BTreeMap::new(),
-        })
+        served.services().find_map(of_service)
     }
 
     /// Clusters with a weight come before all others.
@@ -235,8 +236,6 @@ impl<'a> Preferences<'a> {
         if self.weights.contains_key(cluster) {
             return 0;
         }
-        1 + self
-            .service
-            .map_or(0, |service| service.rank(own_cluster, cluster))
+        1 + self.service.rank(own_cluster, cluster)
     }
 }

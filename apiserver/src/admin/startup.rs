@@ -15,6 +15,7 @@ use crate::agents::relay::{self, Relay};
 use crate::agents::{AGENT_PORT, AgentConnections};
 use crate::backup::BackupState;
 use crate::cluster::ClusterContext;
+use crate::dns::DnsState;
 use crate::peers::RunningPeers;
 use crate::peers::alias_pool::{AliasPool, DEFAULT_POOL};
 use crate::publish::Publishing;
@@ -82,6 +83,7 @@ impl AdminContext {
         publishing: Publishing,
         peers: RunningPeers,
         backup: BackupState,
+        dns: DnsState,
     ) -> Self {
         let agents = AgentConnections::new(
             cluster.settings.cluster().clone(),
@@ -107,6 +109,7 @@ impl AdminContext {
             source_problems: publishing.problems,
             store_space: cluster.store.space(),
             backup,
+            dns,
             connect_lock: Mutex::new(()),
         }
     }

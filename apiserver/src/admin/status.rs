@@ -12,6 +12,7 @@ mod anycast;
 pub(super) mod collect;
 mod crashes;
 pub(super) mod details;
+mod dns;
 mod drain_effects;
 mod edge;
 mod encryption;
@@ -95,6 +96,8 @@ fn response(snapshot: &StatusSnapshot, request: GetStatusRequest) -> GetStatusRe
         warnings,
         routed_services: anycast::routed_services(snapshot),
         dsr_clusters: anycast::dsr_clusters(snapshot),
+        dns_names: snapshot.zone.as_deref().map_or_default(dns::names),
+        dns_ttl_seconds: snapshot.zone.as_ref().map_or(0, |zone| zone.ttl_seconds()),
         ..GetStatusResponse::default()
     };
     response.set_problems(problems);

@@ -245,6 +245,8 @@ pub struct ClusterSettings {
     pub store: StoreSettings,
     /// The ports at which other hosts call this apiserver, in addition to the store's ports.
     pub server_ports: BTreeSet<u16>,
+    /// Whether the cluster answers for a DNS zone.
+    pub has_dns_zone: bool,
 }
 
 impl ClusterSettings {
@@ -256,6 +258,7 @@ impl ClusterSettings {
         apis: ApiArgs,
         store: StoreArgs,
         server_ports: BTreeSet<u16>,
+        has_dns_zone: bool,
     ) -> anyhow::Result<Self> {
         let cluster = args.cluster.context("--cluster is missing")?;
         let cluster = ClusterName::new(&cluster).context("--cluster")?;
@@ -329,6 +332,7 @@ impl ClusterSettings {
             apis,
             store,
             server_ports,
+            has_dns_zone,
         })
     }
 

@@ -44,6 +44,8 @@ pub struct ClusterFacts {
     pub has_mcs_api: bool,
     /// Whether the remote backends of global services may be synced to Kubernetes endpoint slices.
     pub syncs_slices: bool,
+    /// Whether the cluster answers for a DNS zone.
+    pub has_dns_zone: bool,
 }
 
 /// Maximum size of a record. The store refuses requests of more than 1.5 MiB, as etcd does.

@@ -326,7 +326,7 @@ impl<'a> ServiceBackends<'a> {
     }
 
     /// Returns a problem message if the service has failover annotations that have no effect.
-    fn failover_problem(&self) -> Option<String> {
+    fn failover_problem(&self, facts: &ClusterFacts) -> Option<String> {
         let Service {
             name,
             global,
@@ -345,7 +345,10 @@ impl<'a> ServiceBackends<'a> {
             || !self.balance.failover.order.is_empty()
             || !self.balance.weights.is_empty();
 
-        let problem = if !global && (declares_minimum || declares_order) {
+        // The DNS zone applies the settings of a service with a name, and of the backend of a route.
+        let can_fail_over = *global || facts.has_dns_zone;
+
+        let problem = if !can_fail_over && (declares_minimum || declares_order) {
             Some(
                 "landbridge.io/order and min-healthy, because it is not global; annotate it with service.cilium.io/global=true",
             )
@@ -395,7 +398,7 @@ impl<'a> ServiceBackends<'a> {
             slice_sync_problem,
             self.sctp_problem(),
             self.port_name_problem(),
-            self.failover_problem(),
+            self.failover_problem(facts),
             external_ip_problem,
         ]
         .into_iter()

@@ -128,6 +128,7 @@ pub(crate) fn cluster_facts(settings: &ClusterSettings) -> ClusterFacts {
         ports,
         has_mcs_api: settings.apis.mcs_api,
         syncs_slices: settings.apis.sync_endpoint_slices,
+        has_dns_zone: settings.has_dns_zone,
     }
 }
 

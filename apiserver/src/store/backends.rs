@@ -223,7 +223,14 @@ impl<'a> UnreachableNodes<'a> {
         self.0.contains_key(cluster)
     }
 
-    fn contains(&self, cluster: &ClusterName, node: &ObjectName) -> bool {
+    /// Whether most nodes reach no node of `cluster`. This needs [summaries](NodeReport::summary).
+    pub(crate) fn contains_whole(&self, cluster: &ClusterName) -> bool {
+        self.0
+            .get(cluster)
+            .is_some_and(|nodes| nodes.contains(&None))
+    }
+
+    pub(crate) fn contains(&self, cluster: &ClusterName, node: &ObjectName) -> bool {
         self.0
             .get(cluster)
             .is_some_and(|nodes| nodes.contains(&None) || nodes.contains(&Some(node)))

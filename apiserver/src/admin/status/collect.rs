@@ -103,6 +103,7 @@ impl AdminContext {
             services,
             backends,
             traffic,
+            zone: latest(&self.dns.zone),
             certificates: certificates
                 .map(|(name, certificate)| (name, certificate.validity()))
                 .collect(),
@@ -166,6 +167,8 @@ impl AdminContext {
                 .iter()
                 .map(|text| Problem::new(&checks::OBJECTS, text)),
         );
+        let dns_problems = self.dns.problems().into_iter();
+        problems.extend(dns_problems.map(|text| Problem::new(&checks::DNS, text)));
         if self.pki.is_being_replaced() {
             let text = format!(
                 "the replacement of the CA is not complete; clusterctl replace-ca {} continues it",

@@ -1,10 +1,12 @@
 //! The inputs from which each section of the status is computed.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use landbridge_api::admin::ReplicaStatus;
 use landbridge_checks::Problem;
+use landbridge_dns::Zone;
 use landbridge_kvstore_peers::state::PeerState;
 use landbridge_kvstore_schema::{
     ClusterId, ClusterName, EncryptionMode, LocalService, NamespacedName, Node, NodeReport,
@@ -36,6 +38,7 @@ pub(super) struct StatusSnapshot {
     pub(super) services: BTreeMap<NamespacedName, LocalService>,
     pub(super) backends: Backends,
     pub(super) traffic: TrafficRecords,
+    pub(super) zone: Option<Arc<Zone>>,
     /// The name and validity period of each certificate that this apiserver manages.
     pub(super) certificates: Vec<(String, Validity)>,
     /// The problems that other parts of the apiserver have found.

@@ -90,6 +90,7 @@ fn snapshot() -> StatusSnapshot {
     state.last_response = Some(now);
     state.counts.admitted = [(Kind::Ips, 7)].into();
     StatusSnapshot {
+        zone: None,
         nodes_without_plugin: Vec::new(),
         encryption: EncryptionMode::Off,
         cluster: cluster("paris"),

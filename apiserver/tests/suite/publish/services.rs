@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use landbridge_apiserver::publish::ClusterFacts;
+
 use super::support::{facts, objects, publish};
 
 const NODE: &str = "apiVersion: v1\nkind: Node\nmetadata: {name: a1}\nspec: {podCIDR: 10.1.1.0/24}\n\
@@ -434,6 +436,18 @@ fn the_most_specific_policy_applies() {
             .contains("service shop/web ignores GlobalServicePolicy a, because 0a selects it"),
         "{problems:?}"
     );
+}
+
+#[test]
+fn with_a_dns_zone_the_order_of_a_service_that_is_not_global_is_no_problem() {
+    let service = service("", "landbridge.io/order: b");
+    let facts = ClusterFacts {
+        has_dns_zone: true,
+        ..facts("a", 1)
+    };
+
+    let (_, problems) = publish(&objects(&format!("{NODE}{service}")), &facts);
+    assert_eq!(problems, Vec::<String>::new());
 }
 
 #[test]

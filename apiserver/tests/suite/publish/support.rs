@@ -33,6 +33,7 @@ pub(crate) fn facts(cluster: &str, id: u32) -> ClusterFacts {
         default_algorithm: BalanceAlgorithm::default(),
         has_mcs_api: true,
         syncs_slices: true,
+        has_dns_zone: false,
         ports: [2379].into(),
         cidrs: ClusterCidrs {
             services: Some("10.96.0.0/16".parse().unwrap()),
