@@ -176,6 +176,20 @@ bgpControlPlane:
   secretsNamespace:
     # Namespace of the Secrets that have BGP passwords
     name: kube-system
+globalDNS:
+  # Zone for which the apiservers answer, such as `mesh.example.com`. Empty turns the DNS server off
+  zone: ""
+  # Name servers of the zone, as in its delegation, such as `{name: ns-a.example.com}`. A name inside
+  # the zone also needs `addresses`
+  nameServers: []
+  # Who may serve which names, such as `{name: "*.shop.mesh.example.com", namespace: shop, clusters: [a, b]}`.
+  # Use the same list in all clusters
+  owners: []
+  # Time for which resolvers may cache an answer
+  ttlSeconds: 5
+  service:
+    # Annotations of the Service `landbridge-dns`, for example to request its address
+    annotations: {}
 bandwidthManager:
   # Pace traffic from new pods annotated with `kubernetes.io/egress-bandwidth`. Installs the fq
   # qdisc on the uplinks

@@ -2,6 +2,7 @@
 
 mod anycast;
 mod bgp;
+pub(crate) mod dns;
 mod edge;
 mod links;
 mod traffic;
@@ -171,6 +172,7 @@ fn render(answers: &Answers, format: Format) -> anyhow::Result<String> {
     ));
     sections.push(section(&edge::HEADER, &answers.clusters, edge::rows));
     sections.push(section(&bgp::HEADER, &answers.clusters, bgp::rows));
+    sections.push(section(&dns::HEADER, &answers.clusters, dns::rows));
     sections.push(problems(answers));
 
     sections.retain(|section| !section.is_empty());

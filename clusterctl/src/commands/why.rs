@@ -330,13 +330,14 @@ impl Why {
         let cluster = &member.cluster;
 
         let status = cluster.api.clone().get_status(SUMMARY).await;
-        let nodes = status
+        let status = status
             .map_err(|status| cluster.error(&status))?
-            .into_inner()
-            .nodes;
-        let mut steps = prefilter_steps(cluster, &nodes, client).await?;
+            .into_inner();
+        let nodes = &status.nodes;
+        let mut steps = prefilter_steps(cluster, nodes, client).await?;
         if let Name::Object { name: service, .. } = &to.name {
-            steps.extend(announcements::steps(cluster, &nodes, client, service, to.port).await?);
+            steps.extend(announcements::dns_steps(&status, service));
+            steps.extend(announcements::steps(cluster, nodes, client, service, to.port).await?);
         }
 
         let mut answer = Answer::new(

@@ -100,6 +100,12 @@ mod full {
                 "devices=eth0,routingMode=native,policyAuditMode=true",
             ),
             (
+                r#"{"globalDNS": {"zone": "mesh.example", "owners": [{"name": "*.mesh.example", "namespace": "shop", "clusters": ["a", "b"]}],
+                "nameServers": [{"name": "ns-a.example"}, {"name": "ns.mesh.example", "addresses": ["192.0.2.1", "2001:db8::1"]}]}}"#,
+                COMPLETE,
+                "gatewayAPI.xffNumTrustedHops=1,gatewayAPI.enableProxyProtocol=true,bpf.lbExternalClusterIP=true",
+            ),
+            (
                 r#"{"prometheus": {"serviceMonitor": {"labels": {"release": "x"}}}}"#,
                 COMPLETE,
                 "prometheus.serviceMonitor.enabled=true,prometheus.prometheusRule.enabled=true,dashboards.enabled=true",

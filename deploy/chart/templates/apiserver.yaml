@@ -267,6 +267,20 @@ spec:
             {{- end }}
             - {name: LANDBRIDGE_APISERVER_ENCRYPTION, value: {{ .Values.encryption.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_EXTERNAL_IPS, value: {{ .Values.externalIPs.enabled | quote }}}
+            {{- if .Values.globalDNS.zone }}
+            - {name: LANDBRIDGE_APISERVER_DNS_ZONE, value: {{ quote .Values.globalDNS.zone }}}
+            - name: LANDBRIDGE_APISERVER_DNS_NAME_SERVER
+              {{- if not .Values.globalDNS.nameServers }}
+              {{- fail "globalDNS.nameServers: list the names to which the parent zone delegates the zone" }}
+              {{- end }}
+              value: "{{ range $index, $server := .Values.globalDNS.nameServers }}{{ if $index }},{{ end }}{{ $server.name }}{{ with $server.addresses }}={{ join "+" . }}{{ end }}{{ end }}"
+            {{- if .Values.globalDNS.owners }}
+            - name: LANDBRIDGE_APISERVER_DNS_OWNER
+              value: "{{ range $index, $owner := .Values.globalDNS.owners }}{{ if $index }},{{ end }}{{ $owner.name }}={{ $owner.namespace }}@{{ join "+" $owner.clusters }}{{ end }}"
+            {{- end }}
+            - {name: LANDBRIDGE_APISERVER_DNS_TTL, value: {{ quote .Values.globalDNS.ttlSeconds }}}
+            - {name: LANDBRIDGE_APISERVER_DNS_LISTEN, value: "{{ include "landbridge.anyAddress" . }}:8053"}
+            {{- end }}
             {{- if .Values.bpf.lbExternalClusterIP }}
             - {name: LANDBRIDGE_APISERVER_EXTERNAL_CLUSTER_IPS, value: "true"}
             {{- end }}
@@ -425,4 +439,25 @@ metadata:
 spec:
   selector: {app.kubernetes.io/name: landbridge-apiserver}
   ports: [{name: flows, port: 443, targetPort: 4245}]
+{{- end }}
+{{- if .Values.globalDNS.zone }}
+---
+# Serves the DNS zone to resolvers
+apiVersion: v1
+kind: Service
+metadata:
+  name: landbridge-dns
+  namespace: {{ .Release.Namespace }}
+  labels: {app.kubernetes.io/part-of: landbridge}
+  annotations: {{ toJson .Values.globalDNS.service.annotations }}
+spec:
+  type: LoadBalancer
+  # The rate limit needs the addresses of the resolvers.
+  externalTrafficPolicy: Local
+  # A replica without a quorum is not ready, but still answers.
+  publishNotReadyAddresses: true
+  selector: {app.kubernetes.io/name: landbridge-apiserver}
+  ports:
+    - {name: dns, protocol: UDP, port: 53, targetPort: 8053}
+    - {name: dns-tcp, protocol: TCP, port: 53, targetPort: 8053}
 {{- end }}

@@ -169,6 +169,33 @@ mod tests {
     }
 
     #[test]
+    fn a_dns_zone_gets_its_flags_and_a_load_balancer() {
+        let given = json!({
+            "k8sServiceHost": "api",
+            "ipam": {"operator": {"clusterPoolIPv4PodCIDRList": ["10.1.0.0/16"]}},
+            "globalDNS": {
+                "zone": "mesh.example",
+                "nameServers": [{"name": "ns-a.example"}, {"name": "ns.mesh.example", "addresses": ["192.0.2.1", "2001:db8::1"]}],
+                "owners": [{"name": "*.mesh.example", "namespace": "shop", "clusters": ["a", "b"]}],
+            },
+        });
+
+        let with_zone =
+            json!(objects(&Values::new(&[given]).unwrap(), "landbridge-system").unwrap())
+                .to_string();
+        let without_zone = json!(rendered("cluster.name=a")).to_string();
+
+        for text in [
+            r#""ns-a.example,ns.mesh.example=192.0.2.1+2001:db8::1""#,
+            r#""*.mesh.example=shop@a+b""#,
+            r#""landbridge-dns""#,
+        ] {
+            assert!(with_zone.contains(text), "{text}");
+            assert!(!without_zone.contains(text), "{text}");
+        }
+    }
+
+    #[test]
     fn the_chart_refuses_values_under_which_no_pod_would_start() {
         let pod_cidr = "ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
         let cilium_image = format!("{pod_cidr},image.repository=example.org/cilium/cilium");

@@ -2,6 +2,7 @@
 
 mod bgp;
 mod fixed_values;
+mod global_dns;
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -16,6 +17,7 @@ use serde_json::{Map, Value, json};
 
 use self::bgp::{Bgp, BgpControlPlane};
 use self::fixed_values::FixedValue;
+use self::global_dns::GlobalDns;
 
 /// The image repository in the sources of the chart, for an image that is loaded on each node.
 const LOCAL_IMAGE_REPOSITORY: &str = "localhost/landbridge";
@@ -78,6 +80,8 @@ pub(super) struct Values {
     load_balancer: LoadBalancer,
     bgp: Bgp,
     bgp_control_plane: BgpControlPlane,
+    #[serde(rename = "globalDNS")]
+    global_dns: GlobalDns,
     bandwidth_manager: Switch,
     #[serde(rename = "socketLB")]
     socket_lb: SocketLb,
@@ -564,6 +568,7 @@ impl Values {
         self.check_pod_cidrs()?;
         self.check_service_settings()?;
         self.bgp.check()?;
+        self.global_dns.check().context("globalDNS")?;
         self.check_deployment_settings()
     }
 

@@ -2,18 +2,48 @@
 
 use std::net::IpAddr;
 
-use landbridge_api::admin::NodeStatus;
+use landbridge_api::admin::{DnsName, GetStatusResponse, NodeStatus};
 use landbridge_api::trace::{ExternalAddress, FindRequest, Obstacle, Step};
 use landbridge_kvstore_schema::IpPrefix;
 
 use crate::client::admin::Cluster;
 use crate::commands::bgp;
+use crate::commands::status::dns::points_to;
 
 /// What the nodes announce with BGP for one address.
 enum BgpAnswer {
     Announced { node: String, router: String },
     NoSession,
     NoRoute,
+}
+
+/// Returns a step for each of the first DNS names of `service`, which says where clients go.
+pub(super) fn dns_steps(status: &GetStatusResponse, service: &str) -> Vec<Step> {
+    const MAX_NAMES: usize = 5;
+
+    let step = |name: &DnsName| {
+        let mut clusters = name.clusters.iter();
+        let own = clusters.find(|other| other.cluster == status.cluster)?;
+        if !own.services.iter().any(|other| other == service) {
+            return None;
+        }
+
+        let mut text = format!("{} points to {}", name.name, points_to(name));
+        if own.share == 0 {
+            text = format!("{text}, and not to cluster {} ({})", own.cluster, own.state);
+        }
+        Some(Step {
+            name: "DNS".to_owned(),
+            text,
+            obstacle: None,
+        })
+    };
+    status
+        .dns_names
+        .iter()
+        .filter_map(step)
+        .take(MAX_NAMES)
+        .collect()
 }
 
 /// Returns a step for each external address of `service` that `client` can use. There is none if
