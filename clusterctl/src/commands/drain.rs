@@ -1,6 +1,7 @@
 //! `clusterctl drain` and `clusterctl undrain`: take a cluster, node or service out of service, and
 //! put it back.
 
+mod external_clients;
 pub(crate) mod progress;
 
 use std::cmp;

@@ -9,7 +9,7 @@ use landbridge_api::admin::{DrainEffect, DrainResponse, DrainStatus};
 use landbridge_output::{Format, Mark, Progress, eprintln, escaped};
 use tokio::time::sleep;
 
-use super::{FAILED, Part, say, time_until};
+use super::{FAILED, Part, external_clients, say, time_until, worse_exit_code};
 use crate::client::admin::{CALL_TIMEOUT, in_time};
 use crate::client::mesh::Member;
 use crate::terminal::cells::list;
@@ -26,7 +26,7 @@ const IDLE_TIMEOUT: Duration = Duration::from_mins(10);
 #[derive(Args, Debug)]
 pub(super) struct Wait {
     /// Wait until every node in every client cluster has confirmed that it opens no new
-    /// connections. Ctrl-C stops waiting but does not cancel the drain
+    /// connections, BGP routes have moved and DNS answers have expired. Ctrl-C stops waiting but does not cancel the drain
     #[arg(long = "wait")]
     confirmed: bool,
     /// Like --wait, but also wait until all TCP connections have closed
@@ -136,8 +136,14 @@ impl Wait {
         }
 
         watched.print_confirmation(&effect)?;
+        let has_moved_all =
+            !requires_confirmation || external_clients::wait(watched, &member).await?;
+        let exit_code = if has_moved_all { 0 } else { PARTIAL };
+
         if self.idle {
-            return self.wait_until_idle(watched, member, &effect).await;
+            let mut outcome = self.wait_until_idle(watched, member, &effect).await?;
+            outcome.exit_code = worse_exit_code(outcome.exit_code, exit_code);
+            return Ok(outcome);
         }
         if !effect.open.is_empty() {
             say(
@@ -146,7 +152,7 @@ impl Wait {
             )?;
         }
         Ok(WaitOutcome {
-            exit_code: 0,
+            exit_code,
             last_status: Some(drain),
         })
     }
