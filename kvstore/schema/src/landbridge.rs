@@ -124,9 +124,10 @@ pub use local::{
     MIGRATED_LABEL, MatchKind, Mirror, Mismatch, NodeGateways, NodePortRange, PassiveHealth,
     PathChange, PathMatch, PeerReference, Policy, PolicyPeer, PolicyPort, PolicyRule, PortName,
     PrefilterRecord, RateLimits, Redirect, RequestAlgorithm, RequestBalancing, Rewrite,
-    RoutableService, Route, RouteAttributes, RouteBackend, RouteMatch, RouteParent, RouteRule,
-    RouterAddress, RoutingKey, Selector, ServiceCidrs, ServiceName, Tier, TierAction, TieredRule,
-    TopologyHints, TrafficPolicy, ValueMatch, WholeClusters, count_backends, stopped_fault_key,
+    RoutableService, Route, RouteAttributes, RouteBackend, RouteMatch, RouteParent, RouteRetry,
+    RouteRule, RouterAddress, RoutingKey, Selector, ServiceCidrs, ServiceName, Tier, TierAction,
+    TieredRule, TopologyHints, TrafficPolicy, ValueMatch, WholeClusters, count_backends,
+    stopped_fault_key,
 };
 pub use shared::{
     FlowRelay, SharedFacts, StoreEndpoints, WantedLabels, certificate_request_key,

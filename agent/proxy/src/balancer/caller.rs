@@ -66,6 +66,8 @@ struct KnownFrontend {
 pub(crate) struct OpenRequest {
     caller: Arc<Caller>,
     limit_key: IpAddr,
+    /// The same request, counted for the proxy that has sent it on the client's behalf.
+    of_sender: Option<Box<Self>>,
 }
 
 /// The current identity of a backend, which changes with the labels of its pod.
@@ -191,7 +193,30 @@ impl Caller {
         Some(OpenRequest {
             caller: Arc::clone(self),
             limit_key,
+            of_sender: None,
         })
+    }
+
+    /// Like [`Caller::admit`], for a `client` whom a trusted proxy has named. The request also counts for that
+    /// `sender`, whose open requests show which backends hang, but the sender has no limit.
+    pub(crate) fn admit_through(
+        self: &Arc<Self>,
+        sender: IpAddr,
+        client: IpAddr,
+        limit: u32,
+    ) -> Option<OpenRequest> {
+        let mut request = self.admit(client, limit)?;
+
+        let limit_key = client_network(sender);
+        if limit_key != request.limit_key {
+            *self.state().open_requests.entry(limit_key).or_default() += 1;
+            request.of_sender = Some(Box::new(OpenRequest {
+                caller: Arc::clone(self),
+                limit_key,
+                of_sender: None,
+            }));
+        }
+        Some(request)
     }
 
     /// Takes a retry from the budget. Returns false if the budget is used up.
@@ -206,8 +231,19 @@ impl Caller {
         client: IpAddr,
         tried: &[BalancedBackend],
     ) -> Option<Attempt> {
+        let max_attempts = self.frontend().source.tries;
+        self.select_with_limit(client, tried, max_attempts.into())
+    }
+
+    /// Like [`Caller::select`], with a number of attempts that overrides that of the service.
+    pub(crate) fn select_with_limit(
+        self: &Arc<Self>,
+        client: IpAddr,
+        tried: &[BalancedBackend],
+        max_attempts: usize,
+    ) -> Option<Attempt> {
         let frontend = self.frontend();
-        let is_last = tried.len() + 1 >= frontend.source.tries.into();
+        let is_last = tried.len() + 1 >= max_attempts;
         let now = Instant::now();
         let mut state = self.state();
 

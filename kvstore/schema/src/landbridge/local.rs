@@ -47,8 +47,8 @@ pub use policy::{
 pub use prefilter::PrefilterRecord;
 pub use route::{
     BackendPort, BackendTls, Cors, Filters, Header, HeaderChanges, MatchKind, Mirror, PathChange,
-    PathMatch, Redirect, Rewrite, Route, RouteBackend, RouteMatch, RouteParent, RouteRule,
-    ValueMatch,
+    PathMatch, Redirect, Rewrite, Route, RouteBackend, RouteMatch, RouteParent, RouteRetry,
+    RouteRule, ValueMatch,
 };
 pub use service::{
     Affinity, LocalBackend, LocalBackendPort, LocalPort, LocalService, TopologyHints,

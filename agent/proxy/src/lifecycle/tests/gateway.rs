@@ -413,3 +413,37 @@ async fn a_backend_that_requires_a_client_certificate_shows_the_reason() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_route_retries_its_codes_as_often_as_it_says() {
+    // Each row has the rule's retries and timeout, a request, its status, and the seconds until then.
+    let cases = [
+        (4, 0, "GET /error", 500, 4),
+        (4, 0, "POST /error", 500, 4),
+        (0, 0, "GET /error", 500, 0),
+        (4, 2500, "GET /error", 500, 2),
+        (4, 0, "GET /", 200, 0),
+        (1, 0, "GET /poll", 504, 21),
+        (1, 0, "POST /poll", 504, 10),
+    ];
+
+    for (retries, timeout_millis, request, status, seconds) in cases {
+        let mut rule = prefix("/");
+        rule["timeoutMillis"] = json!(timeout_millis);
+        rule["retry"] = json!({"retries": retries, "codes": [500], "backoffMillis": 1000, "attemptTimeoutMillis": 10_000});
+        let backends = [Web::default().listener()];
+        let setup = GatewaySetup {
+            rules: json!([rule]),
+            ..GatewaySetup::http(&backends)
+        };
+        let node = setup.start();
+
+        let start = tokio::time::Instant::now();
+        assert_eq!(
+            connect(&node, "192.0.2.1").status(request).await,
+            status,
+            "{request}"
+        );
+        assert_eq!(start.elapsed().as_secs(), seconds, "{retries} {request}");
+    }
+}

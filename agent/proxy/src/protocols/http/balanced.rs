@@ -18,8 +18,8 @@ use hyper::body::Incoming;
 use hyper::header::{CONNECTION, HeaderMap};
 use hyper::upgrade::OnUpgrade;
 use hyper::{Request, Response, Version};
-use landbridge_kvstore_schema::RequestBalancing;
-use tokio::time::{Instant, timeout, timeout_at};
+use landbridge_kvstore_schema::{RequestBalancing, RouteRetry, RouteRule};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::exchange::{Exchange, Failure, Reply, request_bytes};
 use super::refusal::Refusal;
@@ -40,6 +40,8 @@ struct Call<'a> {
     session: &'a Arc<Session>,
     service: &'a Service,
     settings: &'a RequestBalancing,
+    /// The route's retry settings, which replace those in `settings`.
+    retry: Option<&'a RouteRetry>,
     request: ClientRequest,
     body: &'a Replay,
     /// The deadline for receiving the response headers, across all attempts.
@@ -66,11 +68,11 @@ enum RetryCost {
 
 impl Session {
     /// Sends a request to a backend of `service`, and retries with other backends if that fails.
-    /// `route_timeout_millis` overrides the service's request timeout; 0 means no limit.
+    /// The timeout and the retry settings of `rule` override those of the service.
     pub(super) async fn balance(
         self: &Arc<Self>,
         service: &Service,
-        route_timeout_millis: Option<u32>,
+        rule: Option<&RouteRule>,
         mut request: ClientRequest,
         body: &Replay,
     ) -> Result<Response<Reply>, BoxError> {
@@ -86,7 +88,15 @@ impl Session {
                 .await);
         }
 
+        let route_timeout_millis = rule.and_then(|rule| rule.timeout_millis);
+        let retry = rule.and_then(|rule| rule.retry.as_deref());
+        let max_attempts = retry.map_or_else(
+            || frontend.source.tries.into(),
+            |retry| usize::from(retry.retries) + 1,
+        );
+
         let mut call = Call {
+            retry,
             session: self,
             service,
             settings,
@@ -98,7 +108,11 @@ impl Session {
         let mut tried_backends = Vec::new();
 
         loop {
-            let Some(attempt) = service.caller.select(client, &tried_backends) else {
+            let Some(attempt) =
+                service
+                    .caller
+                    .select_with_limit(client, &tried_backends, max_attempts)
+            else {
                 return Ok(self
                     .refuse_without_backend(&Refusal::NoBackend, &call.request, body)
                     .await);
@@ -114,6 +128,11 @@ impl Session {
                     return response;
                 }
                 Next::Retry => tried_backends.push(backend),
+            }
+
+            let backoff = call.backoff();
+            if !backoff.is_zero() {
+                Box::pin(sleep(backoff)).await;
             }
         }
     }
@@ -220,12 +239,14 @@ impl Call<'_> {
         hop: &Hop,
         request: Request<PooledBody>,
     ) -> Result<Response<Incoming>, Fault> {
-        // Apply the per-attempt timeout only if the request could be retried afterwards.
+        // Apply the service's per-attempt timeout only if the request could be retried afterwards.
         let is_repeatable = self.is_idempotent() && !attempt.is_last();
-        let attempt_deadline = if is_repeatable {
-            deadline_after(self.settings.try_timeout_millis)
-        } else {
-            None
+        let attempt_deadline = match self.retry {
+            Some(retry) if retry.attempt_timeout_millis > 0 => {
+                deadline_after(retry.attempt_timeout_millis)
+            }
+            _ if is_repeatable => deadline_after(self.settings.try_timeout_millis),
+            _ => None,
         };
 
         let dialer = &self.session.connection.context.dialer;
@@ -255,14 +276,13 @@ impl Call<'_> {
         exchange.set_grpc_status(response.headers());
         attempt.count_response(exchange.has_failed());
 
-        let has_retry_code = self
-            .settings
-            .retry_codes
-            .contains(&response.status().as_u16());
-        if has_retry_code
-            && self.is_idempotent()
-            && self.prepare_retry(&attempt, RetryCost::Budgeted)
-        {
+        // A route can match on the method, so its codes apply to all of its requests.
+        let code = response.status().as_u16();
+        let has_retry_code = match self.retry {
+            Some(retry) => retry.codes.contains(&code),
+            None => self.is_idempotent() && self.settings.retry_codes.contains(&code),
+        };
+        if has_retry_code && self.prepare_retry(&attempt, RetryCost::Budgeted) {
             return Next::Retry;
         }
 
@@ -306,13 +326,18 @@ impl Call<'_> {
     fn prepare_retry(&self, attempt: &Attempt, cost: RetryCost) -> bool {
         let has_time = self
             .deadline
-            .is_none_or(|deadline| Instant::now() < deadline);
+            .is_none_or(|deadline| Instant::now() + self.backoff() < deadline);
 
         !attempt.is_last()
             && has_time
             && self.body.can_repeat()
             && (cost == RetryCost::Free || self.service.caller.take_retry())
             && self.body.rewind()
+    }
+
+    fn backoff(&self) -> Duration {
+        let millis = self.retry.map_or(0, |retry| retry.backoff_millis);
+        Duration::from_millis(millis.into())
     }
 
     fn is_idempotent(&self) -> bool {

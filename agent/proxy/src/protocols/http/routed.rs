@@ -198,9 +198,8 @@ impl Session {
         // If the service is new, wait briefly for the agent to send its backends. After a timeout,
         // continue as if the service had no backends.
         let _ = service.caller.wait_for_service().await;
-        let timeout_millis = route.entry.rule().timeout_millis;
         let response = self
-            .balance(&service, timeout_millis, request, body)
+            .balance(&service, Some(route.entry.rule()), request, body)
             .await?;
 
         // A request can be mirrored only if its whole body is still buffered.

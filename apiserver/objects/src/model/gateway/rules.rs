@@ -6,7 +6,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue};
 use landbridge_kvstore_schema::{
     BackendPort, Filters, HeaderChanges, MatchKind, Mirror, NamespacedName, PathChange, PathMatch,
-    Protocol, Redirect, RouteBackend, RouteMatch, RouteParent, RouteRule, ValueMatch,
+    Protocol, Redirect, RouteBackend, RouteMatch, RouteParent, RouteRetry, RouteRule, ValueMatch,
 };
 
 use super::backend_tls::BackendPolicies;
@@ -19,7 +19,7 @@ use crate::model::{ClusterIps, Kind, Service};
 const UNSUPPORTED: &str = "UnsupportedValue";
 /// Route rule fields from the Gateway API's experimental channel. They are ignored because a rule
 /// works without them.
-const IGNORED: [&str; 2] = ["retry", "sessionPersistence"];
+const IGNORED: [&str; 1] = ["sessionPersistence"];
 /// Headers that filters must not change, because that would allow request smuggling.
 const FRAMING_HEADERS: [&str; 4] = [
     "connection",
@@ -49,7 +49,8 @@ pub(super) struct Translation<'a, 'o> {
     /// The error for the route's first invalid rule. Such a rule is either dropped or answers its
     /// requests with status 500.
     pub(super) invalid: Option<Fault>,
-    /// The status warning for the last unsupported rule field that was ignored, such as `retry`.
+    /// The status warning for the last unsupported rule field that was ignored, such as
+    /// `sessionPersistence`.
     pub(super) ignored: Option<Fault>,
 }
 
@@ -199,6 +200,7 @@ impl<'a, 'o> Translation<'a, 'o> {
             filters: self.filters(&rule.filters, only_prefix_matches)?,
             backends,
             timeout_millis,
+            retry: retry(rule)?.map(Box::new),
         })
     }
 
@@ -371,21 +373,60 @@ fn backend_not_found(reference: &Reference, defect: &str) -> Fault {
     )
 }
 
-/// Returns the shorter of a rule's request and backend request timeouts, in milliseconds, or `None`
-/// if the rule sets neither.
-fn timeout_millis(rule: &Rule) -> Result<Option<u32>, String> {
-    let parse_millis = |text: &String| match humantime::parse_duration(text) {
+fn parse_millis(text: &str) -> Result<u32, String> {
+    match humantime::parse_duration(text) {
         Ok(duration) => Ok(u32::try_from(duration.as_millis()).unwrap_or(u32::MAX)),
         Err(_) => Err(format!(
             "invalid timeout {text:?}; use a duration such as 10s"
         )),
+    }
+}
+
+fn retry(rule: &Rule) -> Result<Option<RouteRetry>, String> {
+    /// Envoy's default, and so that of most other implementations.
+    const DEFAULT_RETRIES: i64 = 1;
+
+    let Some(retry) = &rule.retry else {
+        return Ok(None);
     };
+
+    let mut codes = BTreeSet::new();
+    for code in &retry.codes {
+        let valid = u16::try_from(*code)
+            .ok()
+            .filter(|code| (400..=599).contains(code));
+        codes.insert(valid.ok_or_else(|| format!("invalid retry code {code}; use 400 to 599"))?);
+    }
+
+    let max_retries = RouteRetry::MAX_RETRIES;
+    let attempts = retry.attempts.unwrap_or(DEFAULT_RETRIES);
+    let retries = u8::try_from(attempts)
+        .ok()
+        .filter(|retries| *retries <= max_retries);
+
+    Ok(Some(RouteRetry {
+        retries: retries
+            .ok_or_else(|| format!("invalid retry attempts {attempts}; use 0 to {max_retries}"))?,
+        codes,
+        backoff_millis: retry.backoff.as_deref().map_or(Ok(0), parse_millis)?,
+        attempt_timeout_millis: rule
+            .timeouts
+            .backend_request
+            .as_deref()
+            .map_or(Ok(0), parse_millis)?,
+    }))
+}
+
+/// Returns the timeout for all attempts of a request together, in milliseconds, or `None` if the rule
+/// has none. With `retry`, the backend request timeout applies to each attempt instead.
+fn timeout_millis(rule: &Rule) -> Result<Option<u32>, String> {
+    let backend_request = rule.timeouts.backend_request.iter();
     let timeouts = rule
         .timeouts
         .request
         .iter()
-        .chain(&rule.timeouts.backend_request)
-        .map(parse_millis)
+        .chain(backend_request.filter(|_| rule.retry.is_none()))
+        .map(|text| parse_millis(text))
         .collect::<Result<Vec<_>, _>>()?;
 
     // Zero disables a timeout, so treat it as longer than any other value.

@@ -103,9 +103,19 @@ fn a_wrong_rule_fails_closed_and_says_why() {
             "add a ReferenceGrant",
         ),
         (
-            "{retry: {attempts: 2}, backendRefs: [{name: web, port: 80}]}",
+            "{sessionPersistence: {}, backendRefs: [{name: web, port: 80}]}",
             &[1, 1],
-            "the field retry has no effect",
+            "the field sessionPersistence has no effect",
+        ),
+        (
+            "{retry: {codes: [200]}, backendRefs: [{name: web, port: 80}]}",
+            &[0, 1],
+            "invalid retry code 200",
+        ),
+        (
+            "{retry: {attempts: 99}, backendRefs: [{name: web, port: 80}]}",
+            &[0, 1],
+            "invalid retry attempts 99",
         ),
     ] {
         let plan = plan(&route(&format!("rules: [{rule}, {good}]")));

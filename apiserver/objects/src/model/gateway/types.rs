@@ -275,6 +275,7 @@ pub(super) struct Rule {
     pub(super) filters: Vec<Filter>,
     pub(super) backend_refs: Vec<BackendRef>,
     pub(super) timeouts: Timeouts,
+    pub(super) retry: Option<Retry>,
     #[serde(flatten)]
     pub(super) unknown: Unknown,
 }
@@ -284,6 +285,14 @@ pub(super) struct Rule {
 pub(super) struct Timeouts {
     pub(super) request: Option<String>,
     pub(super) backend_request: Option<String>,
+}
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Retry {
+    pub(super) codes: Vec<i64>,
+    pub(super) attempts: Option<i64>,
+    pub(super) backoff: Option<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]

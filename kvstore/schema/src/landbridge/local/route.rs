@@ -58,6 +58,26 @@ pub struct RouteRule {
     /// service's timeout applies.
     #[serde(skip_serializing_if = "is_default")]
     pub timeout_millis: Option<u32>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub retry: Option<Box<RouteRetry>>,
+}
+
+/// How a rule repeats failed requests (GEP-1731). It replaces the retry settings of the backend's service.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RouteRetry {
+    /// The most retries after the first attempt, up to [`RouteRetry::MAX_RETRIES`].
+    pub retries: u8,
+    /// The status codes after which a request is repeated, whatever its method is.
+    pub codes: BTreeSet<u16>,
+    /// The pause before each retry.
+    pub backoff_millis: u32,
+    /// The time until the response headers of one attempt arrive, or 0 for no timeout.
+    pub attempt_timeout_millis: u32,
+}
+
+impl RouteRetry {
+    pub const MAX_RETRIES: u8 = 10;
 }
 
 /// The conditions that a request must all meet to match a route rule.
