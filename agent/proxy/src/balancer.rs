@@ -121,6 +121,13 @@ impl Directory {
         let _ = self.routes.subscribe().wait_for(is_removed).await;
     }
 
+    /// Waits until an operator has drained this Gateway on this node.
+    pub(crate) async fn gateway_drained(&self, gateway: &LocalGateway) {
+        let is_drained = |routes: &Arc<Routes>| routes.is_drained(&gateway.name);
+        // `self` owns the sender of the channel, so the wait cannot fail.
+        let _ = self.routes.subscribe().wait_for(is_drained).await;
+    }
+
     /// Returns a channel that is notified when the security identity of a backend in use changes.
     pub(crate) fn backend_relabellings(&self) -> watch::Receiver<()> {
         self.backend_relabelled.subscribe()

@@ -2,7 +2,7 @@
 
 mod certificates;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
@@ -21,6 +21,7 @@ use crate::sync::lock;
 pub(crate) struct Routes {
     compiled: Arc<Compiled>,
     gateways: BTreeMap<IpAddr, Arc<LocalGateway>>,
+    drained_gateways: BTreeSet<NamespacedName>,
     pod_namespaces: BTreeMap<IpAddr, ObjectName>,
 }
 
@@ -135,6 +136,7 @@ impl Routes {
 
         if let Some(services) = services {
             next.pod_namespaces.clone_from(&services.pod_namespaces);
+            next.drained_gateways.clone_from(&services.drained_gateways);
             next.gateways = gateways_by_address(services);
         }
 
@@ -147,6 +149,10 @@ impl Routes {
 
     pub(crate) fn gateway_at(&self, address: IpAddr) -> Option<Arc<LocalGateway>> {
         self.gateways.get(&address).cloned()
+    }
+
+    pub(crate) fn is_drained(&self, gateway: &NamespacedName) -> bool {
+        self.drained_gateways.contains(gateway)
     }
 
     /// Returns each Gateway IP on this node, with the Gateway's local endpoint and configuration.

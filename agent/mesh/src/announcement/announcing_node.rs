@@ -254,7 +254,7 @@ impl Services<'_> {
     }
 
     /// Whether an operator has drained a node of this cluster, or the service or the whole cluster.
-    pub(super) fn is_drained_for(&self, service: &NamespacedName, node: &NodeRef) -> bool {
+    pub(crate) fn is_drained_for(&self, service: &NamespacedName, node: &NodeRef) -> bool {
         self.traffic
             .share(service, &self.local.cluster, Some(&node.node))
             == 0

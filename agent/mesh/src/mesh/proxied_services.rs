@@ -130,6 +130,7 @@ impl Mesh {
             frontends,
             backends: self.resolve_route_backends(actual, &is_in_mesh),
             gateways,
+            drained_gateways: self.drained_gateways(),
             unreachable: node_numbers(&self.observed.reachability.unreachable),
             lost: node_numbers(&self.observed.reachability.lost),
             ..BalancedServices::default()
@@ -176,6 +177,26 @@ impl Mesh {
             (target, route_backends.unwrap_or_default())
         });
         backends.collect()
+    }
+
+    fn drained_gateways(&self) -> BTreeSet<NamespacedName> {
+        let Some(topology) = &self.caches.last_topology else {
+            return BTreeSet::new();
+        };
+        let no_peers = BTreeMap::new();
+        let services = self.service_parts(topology, &no_peers);
+
+        let node = NodeRef {
+            cluster: self.local.cluster.clone(),
+            node: self.local.node.clone(),
+        };
+
+        let gateways = self.records.routing.gateways.iter();
+        let drained = gateways.filter(|(name, gateway)| {
+            NamespacedName::new(name.namespace.as_str(), &gateway.service)
+                .is_ok_and(|service| services.is_drained_for(&service, &node))
+        });
+        drained.map(|(name, _)| name.clone()).collect()
     }
 
     fn gateway_endpoints(&self) -> BTreeMap<NamespacedName, GatewayEndpoint> {

@@ -36,6 +36,8 @@ pub struct BalancedServices {
     /// family of this node's pods.
     pub backends: Vec<(RouteTarget, BalancedFrontend)>,
     pub gateways: BTreeMap<NamespacedName, GatewayEndpoint>,
+    /// The Gateways that are drained on this node. The proxy asks their clients to reconnect.
+    pub drained_gateways: BTreeSet<NamespacedName>,
     /// The namespace of each pod on this node, which determines the pod's resource quota in the
     /// proxy and the routes that apply to its requests. The field is serialized as `consumers` for
     /// compatibility with older proxies.

@@ -59,6 +59,9 @@ const HTTP2_LIMITS: Http2Limits = Http2Limits {
 /// How long an HTTP/1 connection may stay open after L7 load balancing is turned off for its
 /// service. If a response is sent during this time, the connection is closed after it.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an HTTP/2 connection to a drained Gateway stays usable. Clients keep arriving until routers
+/// and resolvers have noticed the drain, or if no other cluster is left.
+const MIN_DRAINED_LIFETIME: Duration = Duration::from_secs(5);
 /// How often the proxy checks whether the client of an open HTTP/1 request is still there.
 const CLIENT_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of periodic checks without any traffic after which a client that has sent a FIN
@@ -252,6 +255,7 @@ impl Session {
             tokio::select! {
                 () = self.connection.draining.cancelled() => {}
                 () = self.service_removed() => {}
+                () = self.gateway_drained() => {}
             }
         };
         let shut_down = http2::Connection::graceful_shutdown;
@@ -350,11 +354,25 @@ impl Session {
 
     /// Whether an HTTP/1 client should use a new connection for its next request.
     fn wants_reconnect(&self) -> bool {
-        let is_service_removed = match &self.forwarding {
+        let is_leaving = match &self.forwarding {
             Forwarding::Service { service, .. } => service.caller.is_removed(),
-            Forwarding::Direct(_) | Forwarding::Gateway(_) => false,
+            Forwarding::Gateway(port) => {
+                let routes = self.connection.context.directory.routes();
+                routes.is_drained(&port.gateway.name)
+            }
+            Forwarding::Direct(_) => false,
         };
-        is_service_removed || self.connection.draining.is_cancelled()
+        is_leaving || self.connection.draining.is_cancelled()
+    }
+
+    async fn gateway_drained(&self) {
+        let Forwarding::Gateway(port) = &self.forwarding else {
+            return std::future::pending().await;
+        };
+
+        sleep(MIN_DRAINED_LIFETIME).await;
+        let directory = &self.connection.context.directory;
+        directory.gateway_drained(&port.gateway).await;
     }
 
     async fn service_removed(&self) {

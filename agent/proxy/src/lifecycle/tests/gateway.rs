@@ -447,3 +447,30 @@ async fn a_route_retries_its_codes_as_often_as_it_says() {
         assert_eq!(start.elapsed().as_secs(), seconds, "{retries} {request}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_drained_gateway_answers_and_then_asks_its_clients_to_reconnect() {
+    for is_drained in [false, true] {
+        let backends = [Web::default().listener()];
+        let setup = GatewaySetup {
+            is_drained,
+            ..GatewaySetup::http(&backends)
+        };
+        let node = setup.start();
+
+        let response = connect(&node, "192.0.2.1").ask("GET /").await;
+        assert!(response.starts_with("HTTP/1.1 200"));
+        assert_eq!(
+            response.to_lowercase().contains("connection: close"),
+            is_drained
+        );
+
+        let mut client = connect(&node, "192.0.2.1");
+        let http2 = client.http2(None).await;
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(http2.get("/").await.status(), 200);
+
+        sleep(Duration::from_secs(10)).await;
+        assert_eq!(http2.try_post("/", "".into()).await.is_err(), is_drained);
+    }
+}
