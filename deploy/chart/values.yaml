@@ -238,6 +238,10 @@ gatewayAPI:
   # Serve Gateways and routes. Install the Gateway API 1.6 CRDs first. Grants the apiserver read
   # access to Secrets in all namespaces
   enabled: false
+  # Number of proxies in front of the Gateways whose `X-Forwarded-For` and `X-Forwarded-Proto` are trusted
+  xffNumTrustedHops: 0
+  # Expect a PROXY protocol header on each TCP connection to a Gateway
+  enableProxyProtocol: false
 dnsProxy:
   # Response code for DNS queries denied by policy: nameError (NXDOMAIN) or refused. With refused,
   # musl and c-ares skip the remaining search domains

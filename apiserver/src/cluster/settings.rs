@@ -6,8 +6,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context, bail, ensure};
 use landbridge_kvstore_schema::{
-    AddressRange, BalanceAlgorithm, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace,
-    MaxClusters, NodePortRange, Origin,
+    AddressRange, BalanceAlgorithm, ClusterId, ClusterName, EncryptionMode, FrontendSettings,
+    IpPrefix, Keyspace, MaxClusters, NodePortRange, Origin,
 };
 use landbridge_objects::addresses::{
     ClusterCidrs, ExternalIps, Ipam, is_host_address_range, is_host_range, overlap,
@@ -88,6 +88,7 @@ pub struct ClusterArgs {
 /// The flags for the cluster's addresses and encryption.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Network")]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent flags")]
 pub struct NetworkArgs {
     /// Pod CIDRs (repeatable, or separated by commas)
     ///
@@ -174,6 +175,7 @@ pub struct NetworkArgs {
 /// The flags that enable support for optional Kubernetes APIs.
 #[derive(Clone, Debug, clap::Args)]
 #[command(next_help_heading = "Optional APIs")]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent flags")]
 pub struct ApiArgs {
     /// Export the services that have a ServiceExport, and import those of connected clusters
     #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set)]
@@ -185,9 +187,32 @@ pub struct ApiArgs {
     #[arg(long)]
     pub gateway_api: bool,
 
+    /// Number of proxies in front of Gateways whose X-Forwarded-For and X-Forwarded-Proto are trusted
+    #[arg(
+        long,
+        value_name = "NUMBER",
+        default_value_t = 0,
+        value_parser = clap::value_parser!(u8).range(..=i64::from(FrontendSettings::MAX_TRUSTED_HOPS))
+    )]
+    pub gateway_trusted_hops: u8,
+
+    /// Whether Gateways expect a PROXY protocol header on each TCP connection
+    #[arg(long, value_name = "BOOL", default_value_t = false, action = clap::ArgAction::Set)]
+    pub gateway_proxy_protocol: bool,
+
     /// Create endpoint slices for the remote backends of global services that opt in
     #[arg(long, value_name = "BOOL", default_value_t = true, action = clap::ArgAction::Set)]
     pub sync_endpoint_slices: bool,
+}
+
+impl ApiArgs {
+    pub(crate) fn gateway_defaults(&self) -> FrontendSettings {
+        FrontendSettings {
+            trusted_hops: self.gateway_trusted_hops,
+            has_proxy_protocol: self.gateway_proxy_protocol,
+            ..FrontendSettings::default()
+        }
+    }
 }
 
 /// Returns the name of the environment variable to read: `old` if only `old` is set, else `new`.

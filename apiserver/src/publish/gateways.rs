@@ -81,7 +81,12 @@ impl Gateways {
 
     fn update_plan(&mut self, objects: &Objects, facts: &ClusterFacts) {
         let has_addresses = !matches!(facts.cidrs.ipam, Ipam::Chained | Ipam::Migration);
-        self.plan = Arc::new(Plan::with_running(objects, has_addresses, &self.running));
+        self.plan = Arc::new(Plan::with_running(
+            objects,
+            has_addresses,
+            &self.running,
+            &facts.gateway_defaults,
+        ));
 
         // While a manifest is unreadable, a missing Gateway may still exist.
         self.running

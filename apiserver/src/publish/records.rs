@@ -6,10 +6,10 @@ use std::time::SystemTime;
 
 use landbridge_kvstore_schema::{
     AddressType, BalanceAlgorithm, Capabilities, ClusterConfig, ClusterEncryption, EncryptionMode,
-    EndpointSlicesExportMode, Family, Identity, IpIdentityPair, IpOrPrefix, IpPrefix, Kind, Labels,
-    LandbridgeKey, LandbridgeRecord, NamespacedName, Node as NodeRecord, NodeAddress, NodeKeys,
-    NumericIdentity, Origin, ReuseRecord, ServiceCidrs, SharedFacts, Translation,
-    cluster_config_key, load_balancer_ips_key, node_port_key, pod_cidr_key, rfc3339,
+    EndpointSlicesExportMode, Family, FrontendSettings, Identity, IpIdentityPair, IpOrPrefix,
+    IpPrefix, Kind, Labels, LandbridgeKey, LandbridgeRecord, NamespacedName, Node as NodeRecord,
+    NodeAddress, NodeKeys, NumericIdentity, Origin, ReuseRecord, ServiceCidrs, SharedFacts,
+    Translation, cluster_config_key, load_balancer_ips_key, node_port_key, pod_cidr_key, rfc3339,
     service_address_key,
 };
 use landbridge_objects::addresses::ExternalIps;
@@ -38,6 +38,8 @@ pub struct ClusterFacts {
     /// Encryption mode for traffic within the cluster.
     pub encryption: EncryptionMode,
     pub bgp: BgpSettings,
+    /// The settings of the Gateways that have no annotations for them.
+    pub gateway_defaults: FrontendSettings,
     /// The ports at which nodes call apiservers.
     pub ports: BTreeSet<u16>,
     /// Whether services are exported and imported through the Multi-Cluster Services (MCS) API.

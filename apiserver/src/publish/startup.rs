@@ -125,6 +125,7 @@ pub(crate) fn cluster_facts(settings: &ClusterSettings) -> ClusterFacts {
         default_algorithm: settings.default_algorithm,
         encryption: settings.encryption,
         bgp: settings.bgp.clone(),
+        gateway_defaults: settings.apis.gateway_defaults(),
         ports,
         has_mcs_api: settings.apis.mcs_api,
         syncs_slices: settings.apis.sync_endpoint_slices,

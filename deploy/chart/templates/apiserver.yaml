@@ -254,6 +254,12 @@ spec:
             - {name: LANDBRIDGE_APISERVER_POD_RECORDS, value: {{ quote . }}}
             {{- end }}
             - {name: LANDBRIDGE_APISERVER_GATEWAY_API, value: {{ .Values.gatewayAPI.enabled | quote }}}
+            {{- with .Values.gatewayAPI.xffNumTrustedHops }}
+            - {name: LANDBRIDGE_APISERVER_GATEWAY_TRUSTED_HOPS, value: {{ quote . }}}
+            {{- end }}
+            {{- if .Values.gatewayAPI.enableProxyProtocol }}
+            - {name: LANDBRIDGE_APISERVER_GATEWAY_PROXY_PROTOCOL, value: "true"}
+            {{- end }}
             - {name: LANDBRIDGE_APISERVER_MCS_API, value: {{ .Values.clustermesh.mcsapi.enabled | quote }}}
             - {name: LANDBRIDGE_APISERVER_SYNC_ENDPOINT_SLICES, value: {{ .Values.clustermesh.enableEndpointSliceSynchronization | quote }}}
             {{- if .Values.etcd.enabled }}

@@ -71,6 +71,19 @@ pub const DNS_TARGET: &str = "landbridge.io/dns-target";
 /// Service: the older form of `spec.loadBalancerSourceRanges`, separated by commas.
 pub const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
+/// Gateway: in `spec.infrastructure`, the number of proxies in front of it whose `X-Forwarded-For` and `X-Forwarded-Proto` it trusts. Default: the chart's `gatewayAPI.xffNumTrustedHops`, which is `0`.
+pub const TRUSTED_HOPS: &str = "landbridge.io/trusted-hops";
+/// Gateway: in `spec.infrastructure`, `"true"` expects a PROXY protocol header on each TCP connection. Default: the chart's `gatewayAPI.enableProxyProtocol`.
+pub const PROXY_PROTOCOL: &str = "landbridge.io/proxy-protocol";
+/// Gateway: in `spec.infrastructure`, the CIDRs from which it accepts forwarded headers and the PROXY protocol, separated by commas. Default: all addresses.
+pub const TRUSTED_PROXIES: &str = "landbridge.io/trusted-proxies";
+/// Gateway: in `spec.infrastructure`, `"true"` writes a line for each request or connection to the proxy's log.
+pub const ACCESS_LOG: &str = "landbridge.io/access-log";
+/// Gateway: in `spec.infrastructure`, how long an HTTP connection may have no request, such as `10m`. Default: `1m`.
+pub const IDLE_TIMEOUT: &str = "landbridge.io/idle-timeout";
+/// Gateway: in `spec.infrastructure`, how long a connection with an open request or tunnel may carry no data, such as `5m`. Default: no limit.
+pub const STREAM_TIMEOUT: &str = "landbridge.io/stream-timeout";
+
 /// Namespace: `"false"` hides its services, identities and pod addresses from other clusters.
 pub const GLOBAL_NAMESPACE: &str = "clustermesh.cilium.io/global";
 

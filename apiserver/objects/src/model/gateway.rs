@@ -12,6 +12,7 @@
 
 mod backend_tls;
 mod certificates;
+mod frontend;
 mod listeners;
 mod references;
 mod routes;
@@ -25,7 +26,9 @@ pub mod types;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use landbridge_kvstore_schema::{LandbridgeRecord, NamespacedName, RoutingKey, Validity};
+use landbridge_kvstore_schema::{
+    FrontendSettings, LandbridgeRecord, NamespacedName, RoutingKey, Validity,
+};
 use serde_json::json;
 
 pub use self::certificates::CertificateSource;
@@ -124,15 +127,21 @@ impl Plan {
     /// Computes the routing configuration, Services and statuses for the Gateway API objects.
     /// `has_addresses` is false if another CNI assigns pod addresses.
     pub fn new(objects: &Objects, has_addresses: bool) -> Self {
-        Self::with_running(objects, has_addresses, &BTreeSet::new())
+        Self::with_running(
+            objects,
+            has_addresses,
+            &BTreeSet::new(),
+            &FrontendSettings::default(),
+        )
     }
 
     /// Like [`Plan::new`], for a cluster that already serves the `running` Gateways. Other Gateways
-    /// cannot take their place.
+    /// cannot take their place. `defaults` applies where a Gateway has no annotation.
     pub fn with_running(
         objects: &Objects,
         has_addresses: bool,
         running: &BTreeSet<NamespacedName>,
+        defaults: &FrontendSettings,
     ) -> Self {
         let mut plan = Self::default();
         let mut references = References::new(objects);
@@ -141,7 +150,7 @@ impl Plan {
         let mut gateways = resolve_gateways(&classes, has_addresses, running, &mut references);
         routes::attach_all(&mut plan, &mut gateways, &mut references);
         for (name, gateway) in gateways {
-            let planned = gateway.finish(&mut plan);
+            let planned = gateway.finish(&mut plan, defaults);
             plan.gateways.insert(name, planned);
         }
 

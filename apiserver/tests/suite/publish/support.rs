@@ -9,8 +9,8 @@ use std::time::UNIX_EPOCH;
 use landbridge_apiserver::publish::{ClusterFacts, Publication};
 use landbridge_kvstore_client::Write;
 use landbridge_kvstore_schema::{
-    BalanceAlgorithm, ClusterId, ClusterName, EncryptionMode, IpPrefix, Keyspace, MaxClusters,
-    Origin,
+    BalanceAlgorithm, ClusterId, ClusterName, EncryptionMode, FrontendSettings, IpPrefix, Keyspace,
+    MaxClusters, Origin,
 };
 use landbridge_objects::Objects;
 use landbridge_objects::addresses::ClusterCidrs;
@@ -21,6 +21,7 @@ use landbridge_objects::source::validate;
 
 pub(crate) fn facts(cluster: &str, id: u32) -> ClusterFacts {
     ClusterFacts {
+        gateway_defaults: FrontendSettings::default(),
         encryption: EncryptionMode::Off,
         // Each publisher is another replica.
         replica: format!("test-{:x}", fastrand::u32(..)),

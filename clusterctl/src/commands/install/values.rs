@@ -10,7 +10,9 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, anyhow, ensure};
-use landbridge_kvstore_schema::{AddressRange, ClusterName, IpPrefix, NodePortRange};
+use landbridge_kvstore_schema::{
+    AddressRange, ClusterName, FrontendSettings, IpPrefix, NodePortRange,
+};
 use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
@@ -93,7 +95,7 @@ pub(super) struct Values {
     encryption: Encryption,
     proxy: Proxy,
     #[serde(rename = "gatewayAPI")]
-    gateway_api: Switch,
+    gateway_api: GatewayApi,
     dns_proxy: DnsProxy,
     labels: String,
     bpf: Bpf,
@@ -346,6 +348,15 @@ enum RoutingMode {
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "camelCase", deny_unknown_fields)]
+struct GatewayApi {
+    enabled: bool,
+    #[schemars(range(max = 16))]
+    xff_num_trusted_hops: u8,
+    enable_proxy_protocol: bool,
+}
+
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct ExternalIps {
     enabled: bool,
@@ -567,6 +578,11 @@ impl Values {
 
         self.check_pod_cidrs()?;
         self.check_service_settings()?;
+        ensure!(
+            self.gateway_api.xff_num_trusted_hops <= FrontendSettings::MAX_TRUSTED_HOPS,
+            "gatewayAPI.xffNumTrustedHops: use at most {}",
+            FrontendSettings::MAX_TRUSTED_HOPS
+        );
         self.bgp.check()?;
         self.global_dns.check().context("globalDNS")?;
         self.check_deployment_settings()

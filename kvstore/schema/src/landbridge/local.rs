@@ -31,7 +31,8 @@ pub use external_access::{
 };
 pub use failover::{Failover, PassiveHealth, stopped_fault_key};
 pub use gateway::{
-    Certificates, Gateway, GatewayLease, Listener, ListenerProtocol, NodeGateways, RoutingKey,
+    Certificates, FrontendSettings, Gateway, GatewayLease, Listener, ListenerProtocol,
+    NodeGateways, RoutingKey,
 };
 pub use kafka_api::KafkaApi;
 pub use layer7::{HeaderMatch, HttpRule, KafkaRole, KafkaRule, Layer7Rules, Mismatch};

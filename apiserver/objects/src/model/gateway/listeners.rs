@@ -6,10 +6,11 @@ use std::num::NonZeroU16;
 use std::sync::Arc;
 
 use landbridge_kvstore_schema::{
-    self as schema, ListenerProtocol, NamespacedName, Protocol, RoutingKey,
+    self as schema, FrontendSettings, ListenerProtocol, NamespacedName, Protocol, RoutingKey,
 };
 use serde_json::{Value, json};
 
+use super::frontend::frontend_settings;
 use super::references::{CertificateUse, QualifiedKind, References, Referrer};
 use super::service::{PlannedGateway, service_name};
 use super::status::{Fault, Status, condition, with_reason};
@@ -119,7 +120,7 @@ impl<'a> ResolvedGateway<'a> {
 
     /// Adds the Gateway's configuration for the agents and the statuses of its `ListenerSets` to `plan`.
     /// Returns the Gateway's Service ports and the part of its status that is known so far.
-    pub(super) fn finish(self, plan: &mut Plan) -> PlannedGateway {
+    pub(super) fn finish(self, plan: &mut Plan, defaults: &FrontendSettings) -> PlannedGateway {
         let name = &self.source.name;
         let attached_sets = self.add_listener_set_statuses(plan);
 
@@ -131,7 +132,17 @@ impl<'a> ResolvedGateway<'a> {
                 .filter(|listener| self.accepted.is_ok() && listener.programmed().is_ok())
                 .filter_map(|listener| listener.record.clone())
                 .collect();
+
+            let annotations = &self.source.spec.infrastructure.annotations;
+            let (frontend, problems) = frontend_settings(annotations, defaults);
+            plan.problems.extend(
+                problems
+                    .iter()
+                    .map(|problem| format!("Gateway {name}: {problem}")),
+            );
+
             let record = schema::Gateway {
+                frontend,
                 service: service_name(name).name.to_string(),
                 listeners: programmed_listeners,
                 client_certificate: self.client_certificate.clone().unwrap_or_default(),

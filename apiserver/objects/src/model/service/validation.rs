@@ -17,9 +17,10 @@ use super::load_balancer::validation::load_balancer;
 use super::load_balancing::{REQUEST_SETTINGS, failover_settings, load_balancing};
 use super::types;
 use crate::model::annotations::{
-    AFFINITY, ALGORITHM, CONNECT_TRIES, DNS_NAMES, DNS_TARGET, EJECT_AFTER, EJECTION_TIME, GLOBAL,
-    MAX_CONNECTIONS, MAX_EJECTED, MAX_ERRORS, MIN_HEALTHY, ORDER, PER_REQUEST, SHARED, SLOW_START,
-    SYNC_SLICES, WEIGHTS,
+    ACCESS_LOG, AFFINITY, ALGORITHM, CONNECT_TRIES, DNS_NAMES, DNS_TARGET, EJECT_AFTER,
+    EJECTION_TIME, GLOBAL, IDLE_TIMEOUT, MAX_CONNECTIONS, MAX_EJECTED, MAX_ERRORS, MIN_HEALTHY,
+    ORDER, PER_REQUEST, PROXY_PROTOCOL, SHARED, SLOW_START, STREAM_TIMEOUT, SYNC_SLICES,
+    TRUSTED_HOPS, TRUSTED_PROXIES, WEIGHTS,
 };
 use crate::model::fields::{
     FieldError, FieldPath, Warnings, check_annotations, labels, namespaced_name, port, protocol,
@@ -139,6 +140,13 @@ fn check_service_annotations(annotations: &BTreeMap<String, String>, warnings: &
         PER_REQUEST,
         DNS_NAMES,
         DNS_TARGET,
+        // The Service of a Gateway has the Gateway's annotations.
+        TRUSTED_HOPS,
+        TRUSTED_PROXIES,
+        PROXY_PROTOCOL,
+        ACCESS_LOG,
+        IDLE_TIMEOUT,
+        STREAM_TIMEOUT,
     ];
     let known_names = [&AFFINITY[..], &settings[..], &REQUEST_SETTINGS[..]].concat();
     let switches = [GLOBAL[0], GLOBAL[1], SHARED[0], SHARED[1], SYNC_SLICES];

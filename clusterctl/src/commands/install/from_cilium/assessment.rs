@@ -75,7 +75,7 @@ struct SettingRule {
     text: &'static str,
 }
 
-const SETTINGS: [SettingRule; 39] = [
+const SETTINGS: [SettingRule; 38] = [
     SettingRule {
         key: "enable-hubble",
         values: &["true"],
@@ -276,12 +276,6 @@ const SETTINGS: [SettingRule; 39] = [
         text: "Gateways do not listen on the IPs of nodes",
     },
     SettingRule {
-        key: "enable-gateway-api-proxy-protocol",
-        values: &["true"],
-        outcome: Missing,
-        text: "Gateways do not read the PROXY protocol",
-    },
-    SettingRule {
         key: "enable-ip-masq-agent",
         values: &["true"],
         outcome: Missing,
@@ -353,7 +347,7 @@ const NOT_WITH_CHAINING: [(&str, &[&str], &str); 8] = [
 ];
 
 /// Maps each Cilium setting to the equivalent value of the Landbridge chart.
-const VALUES: [(&str, &str); 28] = [
+const VALUES: [(&str, &str); 30] = [
     ("cluster-name", "cluster.name"),
     ("cluster-id", "cluster.id"),
     ("max-connected-clusters", "clustermesh.maxConnectedClusters"),
@@ -379,6 +373,14 @@ const VALUES: [(&str, &str); 28] = [
     (
         "bgp-secrets-namespace",
         "bgpControlPlane.secretsNamespace.name",
+    ),
+    (
+        "enable-gateway-api-proxy-protocol",
+        "gatewayAPI.enableProxyProtocol",
+    ),
+    (
+        "gateway-api-xff-num-trusted-hops",
+        "gatewayAPI.xffNumTrustedHops",
     ),
     ("enable-hubble", "hubble.enabled"),
     ("enable-wireguard", "encryption.enabled"),

@@ -3,14 +3,17 @@
 //! Every node serves every Gateway. On each node, a Gateway has an address, an interface, an
 //! identity and policies, just like a pod. The proxy owns the Gateway's sockets.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::num::NonZeroU32;
 
 use serde::{Deserialize, Serialize};
 
 use crate::landbridge::{folder, is_default, key};
-use crate::{Area, KeyPrefix, LandbridgeKey, LandbridgeRecord, NamespacedName, ObjectName};
+use crate::{
+    Area, IpPrefix, KeyPrefix, LandbridgeKey, LandbridgeRecord, NamespacedName, ObjectName,
+};
 
 const NODES_FOLDER: &str = "node-gateways";
 const LEASES_FOLDER: &str = "gateway-leases";
@@ -40,6 +43,35 @@ pub struct Gateway {
     /// The name of the [`Certificates`] record that the Gateway presents to backends.
     #[serde(skip_serializing_if = "is_default")]
     pub client_certificate: Option<String>,
+    #[serde(skip_serializing_if = "is_default")]
+    pub frontend: FrontendSettings,
+}
+
+/// How a Gateway treats its clients, and the load balancers or CDNs in front of it.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct FrontendSettings {
+    /// The number of proxies in front of the Gateway that append to `X-Forwarded-For`.
+    pub trusted_hops: u8,
+    /// Whether trusted proxies start each TCP connection with a PROXY protocol header.
+    pub has_proxy_protocol: bool,
+    /// The addresses of the trusted proxies. `None` trusts every address.
+    pub trusted_proxies: Option<BTreeSet<IpPrefix>>,
+    pub has_access_log: bool,
+    /// How long an HTTP connection may have no request. `None` stands for the proxy's default.
+    pub idle_timeout_seconds: Option<NonZeroU32>,
+    /// How long a connection with an open request or tunnel may carry no data. `None` sets no limit.
+    pub stream_timeout_seconds: Option<NonZeroU32>,
+}
+
+impl FrontendSettings {
+    pub const MAX_TRUSTED_HOPS: u8 = 16;
+
+    /// Whether `peer` may say for which client it connects.
+    pub fn trusts(&self, peer: IpAddr) -> bool {
+        let proxies = self.trusted_proxies.as_ref();
+        proxies.is_none_or(|cidrs| cidrs.iter().any(|cidr| cidr.contains(peer.to_canonical())))
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
