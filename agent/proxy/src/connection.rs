@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 
 pub(crate) use self::standing::Cutoff;
 use self::standing::{Link, Standing};
+use crate::access_log::AccessLog;
 use crate::authorization::{Security, Traffic, authorize};
 use crate::balancer::{Attempt, BackendIdentity, Directory, Service};
 use crate::body::Revocation;
@@ -33,6 +34,7 @@ pub(crate) struct Context {
     pub(crate) directory: Arc<Directory>,
     pub(crate) dialer: Arc<Dialer>,
     pub(crate) recorder: Recorder,
+    pub(crate) access_log: Arc<AccessLog>,
     /// Cancelled when the proxy takes no more connections.
     pub(crate) draining: CancellationToken,
 }
@@ -126,6 +128,7 @@ impl Context {
             directory: Arc::default(),
             dialer: Arc::new(Dialer::new(network, authenticator, recorder.clone())),
             recorder,
+            access_log: Arc::default(),
             draining: CancellationToken::new(),
         }
     }

@@ -483,7 +483,7 @@ impl Web {
     /// - `/error` gets the status 500.
     /// - `/read` gets its response after its whole body was read.
     /// - After an upgrade, the server sends back what it receives.
-    /// - Any other request gets its own target in the header `target`.
+    /// - Any other request gets its own target in the header `target`, and its forwarded headers.
     async fn respond(
         self,
         mut request: Request<Incoming>,
@@ -492,6 +492,11 @@ impl Web {
         let open_request = OpenRequest(self.open_requests);
         let path = request.uri().path().to_owned();
         let mut response = Response::builder().header("target", request.uri().to_string());
+        for name in ["x-real-ip", "x-forwarded-for", "x-forwarded-proto"] {
+            if let Some(value) = request.headers().get(name) {
+                response = response.header(name, value);
+            }
+        }
 
         if path.ends_with("/poll") {
             std::future::pending::<()>().await;

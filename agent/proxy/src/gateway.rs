@@ -11,8 +11,10 @@
 //! nothing here looks at them.
 
 mod datagrams;
+mod proxy_protocol;
 
 use std::io;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_agent_mesh::ListenerPort;
@@ -33,7 +35,7 @@ use crate::protocols::{FIRST_REQUEST_TIMEOUT, Side, tls, tunnel};
 use crate::quota::{Priority, TlsMemory};
 use crate::routes::{GatewayPort, LocalGateway, Routes, draw_backend};
 use crate::sync::when_woken;
-use crate::transport::encrypted;
+use crate::transport::{Activity, encrypted, tapped};
 
 /// How a Gateway handles one connection: whether it terminates TLS, and where it forwards the
 /// traffic. The settings are copied, so that a long-lived connection does not keep an outdated
@@ -53,6 +55,7 @@ enum Forwarding {
     /// The connection carries HTTP, and each request is routed separately.
     Requests,
     Connection {
+        route: Arc<str>,
         backend: Box<RouteBackend>,
         /// Whether the Gateway may use TLS towards the backend. It is false if the client's own TLS
         /// is passed through.
@@ -64,7 +67,7 @@ enum Forwarding {
 pub(crate) async fn serve(
     connection: Arc<Connection>,
     gateway: Arc<LocalGateway>,
-    client: Side,
+    mut client: Side,
 ) -> io::Result<()> {
     // Reject a Gateway that is its own backend, because a request would loop until it used
     // up all connections.
@@ -72,12 +75,27 @@ pub(crate) async fn serve(
         return Err(io::Error::other("the Gateway has called itself"));
     }
 
+    let directory = &connection.context.directory;
+    let record = directory.routes().record_of(&gateway.name);
+    let record = record.ok_or_else(|| io::Error::other("the Gateway has no listeners"))?;
+
+    let activity = record
+        .frontend
+        .stream_timeout_seconds
+        .map(|_| Activity::default());
+    if let Some(activity) = &activity {
+        client.transport = tapped(client.transport, activity.clone());
+    }
+
     let port = GatewayPort {
         gateway: Arc::clone(&gateway),
         port: connection.destination.port(),
         secured_by: None,
+        client: connection.client.ip(),
+        is_trusted: record.frontend.trusts(connection.client.ip()),
+        record,
+        activity,
     };
-    let directory = &connection.context.directory;
 
     tokio::select! {
         biased;
@@ -95,6 +113,13 @@ async fn serve_listener(
     mut port: GatewayPort,
     mut client: Side,
 ) -> io::Result<()> {
+    if port.record.frontend.has_proxy_protocol && port.is_trusted {
+        let header = Box::pin(proxy_protocol::read_header(&mut client));
+        if let Some(named_client) = timeout(HANDSHAKE_TIMEOUT, header).await?? {
+            port.client = named_client;
+        }
+    }
+
     let directory = &connection.context.directory;
     let protocol = protocol_of_port(&directory.routes(), &port);
 
@@ -123,13 +148,28 @@ async fn serve_listener(
             http::serve(Arc::clone(connection), client, Destination::Gateway(port)).await
         }
         Forwarding::Connection {
+            route,
             backend,
             may_encrypt,
         } => {
             let service = directory
                 .service_for_gateway(&port.gateway, &backend, may_encrypt)
                 .ok_or_else(|| io::Error::other("the backend of the route is invalid"))?;
-            tunnel_to_service(connection, &service, client).await
+
+            let _logged = port.record.frontend.has_access_log.then(|| {
+                let mut entry = connection.context.access_log.open(
+                    &port.gateway.name,
+                    port.client,
+                    server_name,
+                );
+                entry.edit(|entry| entry.route = Some(route));
+                entry
+            });
+            tokio::select! {
+                biased;
+                ended = tunnel_to_service(connection, port.client, &service, client) => ended,
+                error = port.stalled(|| true) => Err(error),
+            }
         }
     }
 }
@@ -137,6 +177,7 @@ async fn serve_listener(
 /// Connects to one backend of a service, and copies bytes between the client and that backend.
 async fn tunnel_to_service(
     connection: &Connection,
+    client_ip: IpAddr,
     service: &Service,
     client: Side,
 ) -> io::Result<()> {
@@ -147,7 +188,7 @@ async fn tunnel_to_service(
     let limit = service.caller.frontend().source.settings.max_requests;
     let _open_connection = service
         .caller
-        .admit(connection.client.ip(), limit)
+        .admit_through(connection.client.ip(), client_ip, limit)
         .ok_or_else(|| io::Error::other("the client has too many connections to the service"))?;
 
     let server = Box::pin(connection.connect_backend(service)).await?;
@@ -193,9 +234,10 @@ impl Plan {
         let forwarding = if listener.protocol == ListenerProtocol::Https {
             Forwarding::Requests
         } else {
-            let rule = routed_listener.routes.for_connection(server_name)?.rule();
+            let entry = routed_listener.routes.for_connection(server_name)?;
             Forwarding::Connection {
-                backend: Box::new(draw_backend(rule)?.clone()),
+                route: Arc::clone(&entry.name),
+                backend: Box::new(draw_backend(entry.rule())?.clone()),
                 may_encrypt: listener.protocol != ListenerProtocol::TlsPassthrough,
             }
         };

@@ -49,6 +49,7 @@ mod dialer;
 mod mtls;
 mod routes;
 
+mod access_log;
 mod events;
 
 mod authorization;

@@ -216,6 +216,13 @@ pub fn run(args: &Args) -> anyhow::Result<()> {
     let workers =
         Workers::start(Arc::clone(&context), threads).context("cannot start the worker threads")?;
 
+    // The thread ends with the process.
+    let access_log = Arc::clone(&context.access_log);
+    std::thread::Builder::new()
+        .name("access-log".to_owned())
+        .spawn(move || access_log.write_forever())
+        .context("cannot start the thread for the access log")?;
+
     LocalSet::new().block_on(&runtime, async {
         let proxy = Proxy::new(folder, handover, maps, context, workers)?;
         proxy.run(*args.drain_timeout, stop_signal).await

@@ -5,6 +5,7 @@ mod certificates;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use landbridge_agent_mesh::{
     BalancedServices, GatewayEndpoint, ListenerPort, RouteTables, RoutedListener, Routing,
@@ -16,6 +17,7 @@ use tracing::warn;
 pub(crate) use self::certificates::BackendTls;
 use self::certificates::server_config;
 use crate::sync::lock;
+use crate::transport::{Activity, quiet_for};
 
 #[derive(Clone, Default)]
 pub(crate) struct Routes {
@@ -38,6 +40,14 @@ pub(crate) struct GatewayPort {
     pub(crate) port: u16,
     /// The name of the listener that has terminated TLS. `None` without TLS.
     pub(crate) secured_by: Option<String>,
+    /// The Gateway's record when the connection was accepted, whose frontend settings apply.
+    pub(crate) record: Arc<Gateway>,
+    /// The sender of the connection, or the client that its PROXY protocol header names.
+    pub(crate) client: IpAddr,
+    /// Whether the sender is one of the Gateway's trusted proxies.
+    pub(crate) is_trusted: bool,
+    /// Set only if the Gateway has a stream timeout.
+    pub(crate) activity: Option<Activity>,
 }
 
 #[derive(Default)]
@@ -64,6 +74,31 @@ struct Keys {
 type Built<K, V> = Mutex<HashMap<K, Option<Arc<V>>>>;
 
 impl GatewayPort {
+    /// Returns the number of entries at the end of `X-Forwarded-For` that trusted proxies have added.
+    pub(crate) fn trusted_hops(&self) -> usize {
+        if self.is_trusted {
+            self.record.frontend.trusted_hops.into()
+        } else {
+            0
+        }
+    }
+
+    /// Completes with an error when no data has moved for the Gateway's stream timeout, although
+    /// `is_open` says that a request or tunnel is open.
+    pub(crate) async fn stalled(&self, is_open: impl Fn() -> bool) -> std::io::Error {
+        let timeout = self.record.frontend.stream_timeout_seconds;
+        let Some((seconds, activity)) = timeout.zip(self.activity.as_ref()) else {
+            return std::future::pending().await;
+        };
+
+        let timeout = Duration::from_secs(seconds.get().into());
+        Box::pin(quiet_for(timeout, || activity.take() || !is_open())).await;
+        std::io::Error::new(
+            std::io::ErrorKind::TimedOut,
+            "no data has moved within the stream timeout",
+        )
+    }
+
     /// Returns the Gateway listener on this TCP port whose hostname is the most specific match for
     /// `host`.
     pub(crate) fn listener<'a>(
@@ -149,6 +184,10 @@ impl Routes {
 
     pub(crate) fn gateway_at(&self, address: IpAddr) -> Option<Arc<LocalGateway>> {
         self.gateways.get(&address).cloned()
+    }
+
+    pub(crate) fn record_of(&self, gateway: &NamespacedName) -> Option<Arc<Gateway>> {
+        self.compiled.keys.source.gateways.get(gateway).cloned()
     }
 
     pub(crate) fn is_drained(&self, gateway: &NamespacedName) -> bool {

@@ -4,6 +4,7 @@
 //! looks like a clean end of file, whether a task is dropped, a deadline passes or the process is
 //! killed.
 
+mod activity;
 #[cfg(any(test, fuzzing))]
 pub(crate) mod memory;
 mod probe;
@@ -21,6 +22,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsStream;
 
+pub(crate) use self::activity::{Activity, quiet_for};
 pub(crate) use self::probe::ProbeTrigger;
 pub(crate) use self::shared::SharedTransport;
 pub(crate) use self::tap::{Tap, cut_unless_finished, cut_when, tapped};

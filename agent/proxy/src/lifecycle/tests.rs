@@ -2,6 +2,7 @@
 
 mod balancing;
 mod direct;
+mod frontend;
 mod gateway;
 mod memory;
 mod mtls;

@@ -15,11 +15,14 @@ mod client_stream;
 mod direct;
 mod exchange;
 mod filters;
+mod forwarded;
+mod logged;
 mod refusal;
 mod routed;
 
 use std::collections::HashMap;
 use std::io;
+use std::net::IpAddr;
 use std::pin::{Pin, pin};
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, Weak};
@@ -39,6 +42,7 @@ use tokio::time::{sleep, timeout};
 use self::client_stream::{ClientSignals, ClientStream};
 use self::direct::Upstream;
 use self::exchange::{Reply, RequestKind};
+use self::forwarded::OriginalClient;
 use super::{FIRST_REQUEST_TIMEOUT, Side, tunnel};
 use crate::balancer::{Attempt, OpenRequest, Service};
 use crate::body::{BoxError, RequestBody, metered};
@@ -49,7 +53,7 @@ use crate::http_client::{
 use crate::quota::{MeteredExecutor, guarded};
 use crate::routes::GatewayPort;
 use crate::sync::{lock, when_woken};
-use crate::transport::{PeerState, SharedTransport, Stream as _, Transport};
+use crate::transport::{PeerState, SharedTransport, Stream as _, Transport, quiet_for};
 
 /// The limits of a client's HTTP/2 connection. Envoy allows equally many streams.
 const HTTP2_LIMITS: Http2Limits = Http2Limits {
@@ -57,9 +61,9 @@ const HTTP2_LIMITS: Http2Limits = Http2Limits {
     max_streams: 1024,
 };
 /// How long an HTTP/1 connection may stay open after L7 load balancing is turned off for its
-/// service. If a response is sent during this time, the connection is closed after it.
+/// service, or its Gateway is drained. If a response is sent during this time, the connection is closed after it.
 const LAST_REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long an HTTP/2 connection to a drained Gateway stays usable. Clients keep arriving until routers
+/// How long a new connection to a drained Gateway stays usable. Clients keep arriving until routers
 /// and resolvers have noticed the drain, or if no other cluster is left.
 const MIN_DRAINED_LIFETIME: Duration = Duration::from_secs(5);
 /// How often the proxy checks whether the client of an open HTTP/1 request is still there.
@@ -119,6 +123,8 @@ struct ClientRequest {
     kind: RequestKind,
     /// Whether the request has both `Content-Length` and `Transfer-Encoding`.
     has_two_lengths: bool,
+    /// The address whose limit of open requests applies. Behind trusted proxies, it is that of their client.
+    client: IpAddr,
 }
 
 struct PendingTunnel {
@@ -176,11 +182,23 @@ pub(crate) async fn serve(
     }
     Box::pin(session.serve_http1(stream)).await?;
 
-    let pending_tunnel = lock(&session.tunnel).take();
+    let Some(tunnel) = lock(&session.tunnel).take() else {
+        return Ok(());
+    };
+    let port = match &session.forwarding {
+        Forwarding::Gateway(port) => Some(Box::new(port.clone())),
+        Forwarding::Direct(_) | Forwarding::Service { .. } => None,
+    };
     drop(session);
-    match pending_tunnel {
-        Some(tunnel) => Box::pin(tunnel.run()).await,
-        None => Ok(()),
+
+    let tunnel = Box::pin(tunnel.run());
+    match port {
+        Some(port) => tokio::select! {
+            biased;
+            ended = tunnel => ended,
+            error = port.stalled(|| true) => Err(error),
+        },
+        None => tunnel.await,
     }
 }
 
@@ -215,7 +233,10 @@ impl Session {
             .with_upgrades();
 
         let should_reconnect = async {
-            self.service_removed().await;
+            tokio::select! {
+                () = self.service_removed() => {}
+                () = self.gateway_drained() => {}
+            }
             sleep(LAST_REQUEST_TIMEOUT).await;
         };
         let shut_down = http1::UpgradeableConnection::graceful_shutdown;
@@ -223,6 +244,7 @@ impl Session {
         tokio::select! {
             biased;
             ended = self.drive(served, should_reconnect, shut_down) => ended,
+            error = self.stalled() => Err(error),
             () = self.client_left() => Err(io::Error::other("the client disconnected before the response")),
         }
     }
@@ -263,6 +285,7 @@ impl Session {
         tokio::select! {
             biased;
             ended = self.drive(served, should_reconnect, shut_down) => ended,
+            error = self.stalled() => Err(error),
             never = self.relay_pings() => never,
         }
     }
@@ -334,7 +357,12 @@ impl Session {
             &self.signals.is_between_requests,
         );
         let (parts, body) = request.into_parts();
+        let client = match &self.forwarding {
+            Forwarding::Gateway(port) => OriginalClient::of(&parts.headers, port).address,
+            Forwarding::Direct(_) | Forwarding::Service { .. } => self.connection.client.ip(),
+        };
         let request = ClientRequest {
+            client,
             parts,
             kind,
             has_two_lengths: self.signals.has_two_lengths.swap(false, Relaxed),
@@ -342,6 +370,10 @@ impl Session {
 
         match &self.forwarding {
             Forwarding::Direct(_) => Box::pin(self.forward_directly(request, body)),
+            Forwarding::Gateway(port) if port.record.frontend.has_access_log => {
+                let entry = self.open_log_entry(port, &request);
+                Box::pin(self.route_and_log(request, body, entry))
+            }
             Forwarding::Service { .. } | Forwarding::Gateway(_) => {
                 Box::pin(self.route(request, body))
             }
@@ -394,14 +426,24 @@ impl Session {
     /// A connection between pods times out only until its first request reaches a server. After
     /// that, the client and the server decide when to close it, as they do without the proxy.
     async fn idle(self: &Arc<Self>) {
+        if let Forwarding::Gateway(port) = &self.forwarding {
+            let seconds = port.record.frontend.idle_timeout_seconds;
+            let timeout = seconds.map_or(FIRST_REQUEST_TIMEOUT, |seconds| {
+                Duration::from_secs(seconds.get().into())
+            });
+
+            let is_active =
+                || self.has_new_requests.swap(false, Relaxed) || self.has_open_requests();
+            return quiet_for(timeout, is_active).await;
+        }
+
         loop {
             sleep(FIRST_REQUEST_TIMEOUT).await;
             let had_requests = self.has_new_requests.swap(false, Relaxed);
 
             let is_in_use_for_good = match &self.forwarding {
                 Forwarding::Direct(upstream) => upstream.has_started(),
-                Forwarding::Service { .. } => had_requests,
-                Forwarding::Gateway(_) => false,
+                Forwarding::Service { .. } | Forwarding::Gateway(_) => had_requests,
             };
             if is_in_use_for_good {
                 return std::future::pending().await;
@@ -409,6 +451,13 @@ impl Session {
             if !had_requests && !self.has_open_requests() {
                 return;
             }
+        }
+    }
+
+    async fn stalled(self: &Arc<Self>) -> io::Error {
+        match &self.forwarding {
+            Forwarding::Gateway(port) => port.stalled(|| self.has_open_requests()).await,
+            Forwarding::Direct(_) | Forwarding::Service { .. } => std::future::pending().await,
         }
     }
 

@@ -80,8 +80,12 @@ impl Session {
         let frontend = service.caller.frontend();
         let settings = &frontend.source.settings;
 
-        // The circuit breaker rejects the request if the client has too many open requests.
-        let mut open_request = service.caller.admit(client, settings.max_requests);
+        // The circuit breaker rejects the request if the client has too many open requests. Ejections
+        // stay with the sender, because a forwarded address could name a pod of another tenant.
+        let mut open_request =
+            service
+                .caller
+                .admit_through(client, request.client, settings.max_requests);
         if open_request.is_none() {
             return Ok(self
                 .refuse_without_backend(&Refusal::TooManyRequests, &request, body)

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use super::refusal::Refusal;
 use super::{ClientRequest, Forwarding, HTTP2_LIMITS, PendingTunnel, Session};
+use crate::access_log::OpenEntry;
 use crate::authorization::{Decision, Defect, Head, Traffic, authorize, is_grpc};
 use crate::balancer::{Attempt, OpenRequest};
 use crate::body::{BoxError, ReceivedBody, SharedRevocation, metered};
@@ -37,7 +38,7 @@ const MAX_DISCARDED_BYTES: usize = 1 << 20;
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 /// The HTTP status that the flow log shows if the client disconnects before the response, as in
 /// nginx.
-const CLIENT_LEFT: u16 = 499;
+pub(super) const CLIENT_LEFT: u16 = 499;
 /// The HTTP methods that get their own label value in metrics.
 const KNOWN_METHODS: [&str; 9] = [
     "GET", "POST", "PUT", "DELETE", "HEAD", "PATCH", "OPTIONS", "CONNECT", "TRACE",
@@ -98,6 +99,7 @@ pub(super) enum Failure {
 pub(super) struct Reply {
     body: Either<ReceivedBody, Full<Bytes>>,
     exchange: Exchange,
+    log_entry: Option<Box<OpenEntry>>,
 }
 
 impl RequestKind {
@@ -381,6 +383,7 @@ impl Exchange {
         response.map(|body| Reply {
             body,
             exchange: self,
+            log_entry: None,
         })
     }
 
@@ -435,6 +438,14 @@ impl Drop for Exchange {
 }
 
 impl Reply {
+    /// Adds the backend and the size of this body to an entry of the access log, and ends the entry with
+    /// the body.
+    pub(super) fn log_to(&mut self, mut entry: OpenEntry) {
+        let attempt = self.exchange.attempt.as_ref();
+        entry.edit(|entry| entry.backend = attempt.map(|attempt| attempt.backend().address));
+        self.log_entry = Some(Box::new(entry));
+    }
+
     /// Keeps the request counted towards the service's limit on concurrent requests until this
     /// response body has ended.
     ///
@@ -472,6 +483,11 @@ impl Body for Reply {
         {
             self.exchange.set_grpc_status(trailers);
         }
+        if let Some(entry) = &mut self.log_entry
+            && let Some(Ok(frame)) = &frame
+        {
+            entry.edit_request(|request| request.bytes += frame.data_ref().map_or(0, Bytes::len));
+        }
         Poll::Ready(frame)
     }
 
@@ -505,7 +521,7 @@ fn close_after<B>(response: &mut Response<B>) {
         .insert(CONNECTION, HeaderValue::from_static("close"));
 }
 
-const fn protocol_name(version: Version) -> &'static str {
+pub(super) const fn protocol_name(version: Version) -> &'static str {
     match version {
         Version::HTTP_10 => "HTTP/1.0",
         Version::HTTP_2 => "HTTP/2",
@@ -550,8 +566,6 @@ fn flow_details(
 ) -> HttpDetails {
     let mismatches = head.mismatches(decision).into_iter().take(MAX_FLOW_HEADERS);
 
-    // Strip any `user:password@` prefix from the host, so that no password is logged.
-    let host = head.host.as_bytes().rsplit(|byte| *byte == b'@').next();
     let target = head.normal_target().unwrap_or(head.original_target());
     let shown_target = if options.shows_queries {
         target.as_str()
@@ -569,7 +583,7 @@ fn flow_details(
 
     HttpDetails {
         method: flow_text(head.method.as_str().as_bytes()),
-        host: flow_text(host.unwrap_or_default()),
+        host: flow_text(without_credentials(head.host.as_bytes())),
         target: flow_text(shown_target.as_bytes()),
         protocol: protocol_name(head.version).into(),
         headers: flow_headers(&request.headers, options),
@@ -578,7 +592,12 @@ fn flow_details(
     }
 }
 
-fn flow_text(bytes: &[u8]) -> String {
+/// Strips any `user:password@` prefix from a host, so that no password is logged.
+pub(super) fn without_credentials(host: &[u8]) -> &[u8] {
+    host.rsplit(|byte| *byte == b'@').next().unwrap_or_default()
+}
+
+pub(super) fn flow_text(bytes: &[u8]) -> String {
     let len = bytes.len().min(MAX_FLOW_TEXT_BYTES);
     String::from_utf8_lossy(&bytes[..len]).into_owned()
 }

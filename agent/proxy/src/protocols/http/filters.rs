@@ -4,7 +4,6 @@
 //! The functions expect a request with a `Host` header, and a target without scheme and host.
 
 use std::borrow::Cow;
-use std::net::IpAddr;
 
 use hyper::header::{
     ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS,
@@ -17,10 +16,6 @@ use hyper::{Method, Response, StatusCode, Uri, Version};
 use landbridge_agent_mesh::{changed_path, routed_host};
 use landbridge_kvstore_schema::{Cors, Filters, Header, HeaderChanges, PathChange, Redirect};
 
-/// A request that has passed this many proxies is considered to be in a routing loop.
-const MAX_HOPS: usize = 32;
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const DEFAULT_MAX_AGE: u32 = 5;
 
 /// The scheme, port and matched path prefix of an incoming request, which redirect and rewrite
@@ -33,7 +28,7 @@ pub(super) struct Arrival<'a> {
     pub(super) prefix: &'a str,
 }
 
-const fn scheme(is_secure: bool) -> &'static str {
+pub(super) const fn scheme(is_secure: bool) -> &'static str {
     if is_secure { "https" } else { "http" }
 }
 
@@ -62,27 +57,6 @@ pub(super) fn joined<'a>(
         .iter()
         .map(|value| Cow::from(value.as_bytes()));
     values.reduce(|all, next| [&all, separator, &next].concat().into())
-}
-
-/// Whether `X-Forwarded-For` lists so many proxies that the request must be in a routing loop.
-/// Each round of the loop would use another connection.
-pub(super) fn is_in_loop(headers: &HeaderMap) -> bool {
-    let clients = headers
-        .get_all(FORWARDED_FOR)
-        .iter()
-        .flat_map(|list| list.as_bytes().split(|byte| *byte == b','));
-    clients.count() >= MAX_HOPS
-}
-
-/// Appends the client IP to `X-Forwarded-For`, and overwrites `X-Forwarded-Proto`.
-pub(super) fn add_forwarded(headers: &mut HeaderMap, client: IpAddr, is_secure: bool) {
-    let mut clients = joined(headers, FORWARDED_FOR.as_str(), b",")
-        .map_or_default(|earlier| [&earlier, &b","[..]].concat());
-    clients.extend(client.to_string().bytes());
-    if let Ok(clients) = HeaderValue::try_from(clients) {
-        headers.insert(FORWARDED_FOR, clients);
-    }
-    headers.insert(FORWARDED_PROTO, HeaderValue::from_static(scheme(is_secure)));
 }
 
 /// Returns the response if a route's filters answer the request without a backend: a CORS
@@ -391,22 +365,15 @@ mod tests {
     }
 
     #[test]
-    fn a_backend_gets_one_value_for_cookies_and_for_the_way() {
-        let sent = [
-            ("cookie", "a=1"),
-            ("cookie", "b=2"),
-            ("x-forwarded-for", "x"),
-            ("x-forwarded-proto", "https"),
-        ];
-        let mut parts = request("GET", "/", &sent);
+    fn a_backend_gets_one_value_for_cookies() {
+        let mut parts = request("GET", "/", &[("cookie", "a=1"), ("cookie", "b=2")]);
         parts.version = Version::HTTP_2;
-        add_forwarded(&mut parts.headers, [192, 0, 2, 1].into(), false);
+
         set_version(&mut parts, Version::HTTP_11, false).unwrap();
-        let found = [COOKIE, FORWARDED_FOR, FORWARDED_PROTO].map(|name| {
-            joined(&parts.headers, name.as_str(), b"|")
-                .unwrap()
-                .to_vec()
-        });
-        assert_eq!(found, ["a=1; b=2", "x,192.0.2.1", "http"].map(Vec::from));
+
+        assert_eq!(
+            *joined(&parts.headers, COOKIE.as_str(), b"|").unwrap(),
+            *b"a=1; b=2"
+        );
     }
 }

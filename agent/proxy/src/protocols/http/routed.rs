@@ -19,6 +19,8 @@ use landbridge_kvstore_schema::{Filters, ListenerProtocol, Mirror, RouteBackend}
 use super::balanced::spawn_mirror;
 use super::exchange::Reply;
 use super::filters::{self, Arrival};
+use super::forwarded::{self, OriginalClient};
+use super::logged::RouteName;
 use super::refusal::Refusal;
 use super::{ClientRequest, Forwarding, Session};
 use crate::authorization::{Defect, Head, UpgradePolicy, remove_hop_by_hop};
@@ -61,28 +63,30 @@ impl Session {
             }
         };
 
-        let is_secure =
-            matches!(&self.forwarding, Forwarding::Gateway(port) if port.secured_by.is_some());
+        let mut arrival = Arrival {
+            is_secure: false,
+            port: self.connection.destination.port(),
+            prefix: &entry.condition().path.value,
+        };
+        if let Forwarding::Gateway(port) = &self.forwarding {
+            let client = OriginalClient::of(&request.parts.headers, port);
+            client.add_headers(&mut request.parts.headers, port);
+
+            // A proxy that changes the scheme listens at another port, which can only be guessed.
+            arrival.is_secure = client.is_secure;
+            if client.is_secure != port.secured_by.is_some() {
+                arrival.port = if client.is_secure { 443 } else { 80 };
+            }
+        }
         let route = Route {
             entry: &entry,
             backend: draw_backend(entry.rule()),
-            arrival: Arrival {
-                is_secure,
-                port: self.connection.destination.port(),
-                prefix: &entry.condition().path.value,
-            },
+            arrival,
         };
 
         // Save the `Origin` header for the CORS filter of the response, because sending
         // consumes the request.
         let origin = request.parts.headers.get(ORIGIN).cloned();
-        if matches!(self.forwarding, Forwarding::Gateway(_)) {
-            filters::add_forwarded(
-                &mut request.parts.headers,
-                self.connection.client.ip(),
-                is_secure,
-            );
-        }
 
         // Redirects and CORS preflight requests are answered without a backend.
         let filter_response = route
@@ -98,6 +102,12 @@ impl Session {
 
         for filters in route.filters() {
             filters::change_response(filters, origin.as_ref(), response.headers_mut());
+        }
+        if matches!(&self.forwarding, Forwarding::Gateway(port) if port.record.frontend.has_access_log)
+        {
+            response
+                .extensions_mut()
+                .insert(RouteName(Arc::clone(&entry.name)));
         }
         Ok(response)
     }
@@ -287,7 +297,7 @@ fn table_of_gateway<'a>(
     host: &str,
     request: &Parts,
 ) -> Result<&'a RouteTable, Refusal> {
-    if filters::is_in_loop(&request.headers) {
+    if forwarded::is_in_loop(&request.headers) {
         return Err(Refusal::Loop);
     }
     let routed_listener = port.listener(routes, host).ok_or(Refusal::NoRoute)?;
