@@ -6,6 +6,7 @@
 //! ```
 
 mod compare;
+mod external;
 mod fault;
 mod history;
 mod lease;

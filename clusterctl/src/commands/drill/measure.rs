@@ -31,6 +31,7 @@ pub(crate) enum Cause {
     Reset,
     Unreachable,
     HttpError,
+    Unresolved,
     Other,
 }
 
@@ -42,6 +43,7 @@ impl Cause {
             Self::Reset => "connection reset",
             Self::Unreachable => "host unreachable",
             Self::HttpError => "HTTP status 5xx",
+            Self::Unresolved => "name not resolved",
             Self::Other => "other error",
         }
     }

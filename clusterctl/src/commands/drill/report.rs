@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use landbridge_output::{Mark, Tone, escaped, table};
 use serde::{Deserialize, Serialize};
 
+use super::external::ExternalReport;
 use super::measure::{Cause, Latency, Measurement, PhaseName, Summary, percent};
 use crate::commands::services::shares;
 
@@ -43,6 +44,9 @@ pub(super) struct Report {
     /// The reason why the drill failed or ended early. Empty if there is nothing to explain.
     pub(super) message: String,
     pub(super) budget: BudgetUse,
+    /// Set if the drill was run with `--external`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) external: Option<ExternalReport>,
     #[serde(flatten)]
     pub(super) measurement: Measurement,
 }
@@ -186,12 +190,18 @@ impl Report {
             );
         }
 
-        let rows: Vec<_> = self
+        let mut rows: Vec<_> = self
             .measurement
             .phases
             .iter()
-            .map(|phase| row(phase.name, &phase.summary))
+            .map(|phase| row(phase.name.text(), &phase.summary))
             .collect();
+        rows.extend(
+            self.external
+                .iter()
+                .map(|external| row("external", &external.summary)),
+        );
+
         let header = ["FAULT", "CALLS", "ERRORS", "P50", "P99", "ANSWERED BY"];
         let _ = write!(text, "\n\n{}", table(&header, &rows));
         text
@@ -248,13 +258,25 @@ impl Report {
                 seconds(millis)
             ));
         }
+
+        if let Some(external) = &self.external {
+            let outcome = match external.recover_millis {
+                Some(0) => "no call failed".to_owned(),
+                Some(millis) => format!("recovered after {}", seconds(millis)),
+                None => "did not recover during the fault".to_owned(),
+            };
+            lines.push(format!(
+                "external clients of {}: {outcome}",
+                escaped(&external.target)
+            ));
+        }
         lines
     }
 }
 
-fn row(name: PhaseName, summary: &Summary) -> Vec<String> {
+fn row(name: &str, summary: &Summary) -> Vec<String> {
     vec![
-        name.text().to_owned(),
+        name.to_owned(),
         summary.calls.to_string(),
         summary.errors.to_string(),
         latency(summary.latency.p50_micros),
@@ -305,6 +327,7 @@ pub(super) mod tests {
     /// The report of a drill that kills cluster b.
     pub(in super::super) fn report() -> Report {
         Report {
+            external: None,
             api_version: landbridge_output::API_VERSION.to_owned(),
             kind: KIND.to_owned(),
             id: "2026-11-20-3".to_owned(),

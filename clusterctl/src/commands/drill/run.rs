@@ -15,6 +15,7 @@ use landbridge_api::load::RunRequest;
 use landbridge_output::{API_VERSION, Format, Mark, Progress, eprintln, escaped, print_line};
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::external::{ExternalLoad, ExternalReport, ExternalTarget};
 use super::fault::{DrillFault, FaultArgs, Percent, Place};
 use super::history::Folder;
 use super::lease::{LEASE, Stopped};
@@ -90,6 +91,9 @@ Examples:
   # Do the clients in cluster a fail over when their own backends are gone?
   clusterctl drill run --remove-backends a --service shop/cart
 
+  # Also measure an external client
+  clusterctl drill run --kill b --service shop/cart --external http://www.mesh.example.com/
+
   # Only show what would happen
   clusterctl drill run --kill b --service shop/cart --dry-run
 
@@ -117,6 +121,10 @@ struct LoadArgs {
     /// Send GET requests for this path [default: only open connections]
     #[arg(long, value_name = "PATH")]
     http: Option<String>,
+    /// Also call this http:// URL or HOST:PORT from this machine, as an external client. The drill then
+    /// also fails if these calls exceed --max-recovery
+    #[arg(long, value_name = "TARGET")]
+    external: Option<ExternalTarget>,
     /// Where to generate the load [default: a cluster without the fault]
     #[arg(long, value_name = "CLUSTER[/NODE]")]
     from: Option<Place>,
@@ -254,6 +262,10 @@ impl Run {
                 return Ok(ExitCode::from(REFUSED));
             }
 
+            if let Some(target) = &self.load.external {
+                target.check(*self.load.timeout).await?;
+            }
+
             let narrator = Narrator::new(self.output);
             self.describe(&plan, &narrator)?;
             if self.consent.dry_run {
@@ -333,7 +345,10 @@ impl Run {
         let signals = Signals::new()?;
         let avoided = plan.fault.avoided(&plan.source.name);
 
+        let external_target = self.load.external.clone();
         Ok(Running {
+            external: external_target
+                .map(|target| ExternalLoad::start(target, load.start, *self.load.timeout)),
             load,
             signals,
             narrator,
@@ -423,6 +438,7 @@ impl Run {
         drill: &Running,
         measurement: &Measurement,
         budget: BudgetUse,
+        external: Option<&ExternalReport>,
         stop: Option<&Stop>,
     ) -> (DrillResult, String) {
         let BudgetUse { errors, calls, .. } = budget;
@@ -431,6 +447,10 @@ impl Run {
         let is_within_budget =
             drill.budget().allows(errors) && percent(errors, calls) <= self.max_errors.0;
         let is_too_slow = recovery_millis(measurement) > millis(*self.max_recovery);
+        let is_too_slow_outside = external.is_some_and(|external| {
+            let recover_millis = external.recover_millis;
+            recover_millis.is_none_or(|recover_millis| recover_millis > millis(*self.max_recovery))
+        });
 
         match stop {
             Some(Stop::Failed(error)) => (DrillResult::Failed, format!("{error:#}")),
@@ -457,6 +477,10 @@ impl Run {
                     self.max_recovery
                 ),
             ),
+            None if is_too_slow_outside => (
+                DrillResult::TooSlow,
+                format!("external clients did not recover within {} (--max-recovery)", self.max_recovery),
+            ),
             None => (DrillResult::Passed, String::new()),
         }
     }
@@ -472,7 +496,11 @@ impl Run {
     ) -> Report {
         let measurement = measure(&drill.load.calls, drill.phases, drill.avoided.as_deref());
         let budget = self.budget_use(drill, &measurement);
-        let (result, message) = self.verdict(drill, &measurement, budget, stop);
+        let external = drill
+            .external
+            .as_ref()
+            .and_then(|load| load.report(drill.phases));
+        let (result, message) = self.verdict(drill, &measurement, budget, external.as_ref(), stop);
 
         let mut report = Report {
             api_version: API_VERSION.to_owned(),
@@ -490,6 +518,7 @@ impl Run {
             result,
             message,
             budget,
+            external,
             measurement,
         };
         report.notes = self.notes(drill, report.measured_rate());
@@ -592,6 +621,7 @@ impl Limit {
 /// The state of a drill in progress.
 struct Running {
     load: Load,
+    external: Option<ExternalLoad>,
     signals: Signals,
     narrator: Narrator,
     phases: Phases,
