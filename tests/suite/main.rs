@@ -19,6 +19,7 @@ mod failover;
 mod flow_clients;
 mod flow_relay;
 mod forwarding;
+mod global_dns;
 mod guarantees;
 mod host_policies;
 mod hubble;

@@ -24,6 +24,7 @@ mod linux;
 mod packages;
 mod plan;
 mod postgres;
+mod resolvers;
 mod routers;
 mod test_registry;
 mod tools;
@@ -330,6 +331,10 @@ fn run_step(step: &Step, locked: &LockedCache<'_>) -> anyhow::Result<()> {
         Step::UnpackRouters => {
             let folder = routers::unpack(locked).context("cannot unpack FRR and BIRD")?;
             println!("setup: unpacked FRR and BIRD to {}", folder.display());
+        }
+        Step::UnpackResolvers => {
+            let folder = resolvers::unpack(locked).context("cannot unpack Unbound and BIND")?;
+            println!("setup: unpacked Unbound and BIND to {}", folder.display());
         }
         Step::UnpackEtcd => unpack_distribution_etcd(locked)?,
         Step::UnpackNewerEtcd(mirror) => match etcd::unpack_newer(mirror, locked) {

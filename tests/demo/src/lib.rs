@@ -7,6 +7,7 @@
 mod bond;
 mod fair_queues;
 mod fleet;
+pub mod global_dns;
 pub mod guides;
 mod lab;
 pub mod layer7;

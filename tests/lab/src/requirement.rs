@@ -59,6 +59,10 @@ pub enum Requirement {
     Postgres,
     /// FRR and BIRD. `cargo xtask test` unpacks them.
     Routers,
+    /// Unbound and BIND. `cargo xtask setup --full` unpacks them.
+    Resolvers,
+    /// Pebble, lego and curl. `cargo xtask setup --full` installs them.
+    Acme,
     /// dpkg, which builds and installs our package.
     Dpkg,
     /// Helm 4, which renders the chart in `deploy/chart`.
@@ -112,6 +116,8 @@ impl Requirement {
             Self::Tailscale => "tailscale",
             Self::Postgres => "postgresql",
             Self::Routers => "routers",
+            Self::Resolvers => "resolvers",
+            Self::Acme => "acme",
             Self::Dpkg => "dpkg",
             Self::Helm => "helm",
             Self::Registry => "registry",
@@ -164,6 +170,12 @@ impl Requirement {
             Self::Routers => programs_of("routers")
                 .is_none()
                 .then(|| "there is no FRR and no BIRD: run `cargo xtask setup --full`".to_owned()),
+            Self::Resolvers => programs_of("resolvers").is_none().then(|| {
+                "there is no Unbound and no BIND: run `cargo xtask setup --full`".to_owned()
+            }),
+            Self::Acme => (!["pebble", "lego", "curl"].into_iter().all(is_installed)).then(|| {
+                "there is no Pebble, lego or curl: run `cargo xtask setup --full`".to_owned()
+            }),
             Self::Dpkg => (!is_installed("dpkg-deb")).then(|| {
                 "there is no dpkg: packages are built and tested on Debian and Ubuntu".to_owned()
             }),

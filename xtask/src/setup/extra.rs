@@ -1,8 +1,8 @@
 //! Optional software ("extras") that some commands need in addition to the build tools.
 
 use super::{
-    go_module::GoModule, kubernetes, kubernetes_tests, layer7, linux::Linux, postgres, routers,
-    test_registry, tools,
+    go_module::GoModule, kubernetes, kubernetes_tests, layer7, linux::Linux, postgres, resolvers,
+    routers, test_registry, tools,
 };
 use crate::{
     architecture::{Architecture, Compiler},
@@ -28,6 +28,10 @@ pub(crate) enum Extra {
     Postgres,
     /// FRR and BIRD, for the tests of BGP.
     Routers,
+    /// Unbound and BIND, for the tests of the DNS zone.
+    Resolvers,
+    /// An ACME server and its client, for the tests of Gateways.
+    Acme,
     Browser,
     /// The software for L7 tests: Kafka, its clients, gRPC and Envoy.
     Layer7,
@@ -85,6 +89,12 @@ impl Extra {
                 ("libyang2", "vtysh"),
                 ("libssh-gcrypt-4", "bird"),
             ],
+            Self::Resolvers => &[
+                ("bind9-dnsutils", "dig"),
+                ("libevent-2.1-7", "dig"),
+                ("libpython3.11", "dig"),
+            ],
+            Self::Acme => &[("curl", "curl"), ("lego", "lego"), ("pebble", "pebble")],
             Self::Browser => &[("chromium", "chromium")],
             Self::Layer7 => &[
                 ("curl", "curl"),
@@ -110,10 +120,11 @@ impl Extra {
             Self::Fuzzer => tools::cargo_fuzz(cache).is_some(),
             Self::Guest(linux) => linux.is_unpacked(cache),
             Self::CrossCompiler(architecture) => Compiler::find(architecture).is_some(),
-            Self::Skopeo | Self::Zstd | Self::Browser => true,
+            Self::Skopeo | Self::Zstd | Self::Browser | Self::Acme => true,
             Self::TestRegistry => test_registry::is_unpacked(cache),
             Self::Postgres => postgres::is_unpacked(cache),
             Self::Routers => routers::are_unpacked(cache),
+            Self::Resolvers => resolvers::are_unpacked(cache),
             Self::Layer7 => layer7::is_installed(cache),
             Self::Kubernetes => kubernetes::is_built(cache),
             Self::KubernetesTests => kubernetes_tests::is_built(cache),

@@ -66,6 +66,8 @@ pub(crate) enum Step {
     UnpackPostgres,
     /// Unpacks FRR and BIRD.
     UnpackRouters,
+    /// Unpacks Unbound and BIND.
+    UnpackResolvers,
     /// Unpacks the distribution's etcd package into the cache.
     UnpackEtcd,
     /// Unpacks etcd and etcdctl from a newer Debian release into the cache. Falls back to the
@@ -116,6 +118,7 @@ impl Step {
             Self::UnpackTestRegistry
             | Self::UnpackPostgres
             | Self::UnpackRouters
+            | Self::UnpackResolvers
             | Self::UnpackEtcd => (Place::Cache, 100),
             Self::UnpackNewerEtcd(_) => (Place::Cache, 200),
         };
@@ -169,6 +172,7 @@ impl fmt::Display for Step {
             }
             Self::UnpackTestRegistry => f.write_str("unpack docker-registry into the cache"),
             Self::UnpackPostgres => f.write_str("unpack PostgreSQL into the cache"),
+            Self::UnpackResolvers => f.write_str("unpack Unbound and BIND into the cache"),
             Self::UnpackRouters => f.write_str("unpack FRR and BIRD into the cache"),
             Self::UnpackEtcd => f.write_str("unpack the etcd of the distribution into the cache"),
             Self::UnpackNewerEtcd(_) => {
@@ -206,13 +210,14 @@ fn step_for(extra: Extra, facts: &Facts) -> Result<Option<Step>, &'static str> {
          install Go (https://go.dev/dl), then run the command again",
     );
     Ok(Some(match extra {
-        Extra::Skopeo | Extra::Zstd | Extra::Browser => return Ok(None),
+        Extra::Skopeo | Extra::Zstd | Extra::Browser | Extra::Acme => return Ok(None),
         Extra::Tests => Step::InstallNextest,
         Extra::Fuzzer => Step::InstallCargoFuzz,
         Extra::Layer7 => Step::InstallLayer7,
         Extra::TestRegistry => Step::UnpackTestRegistry,
         Extra::Postgres => Step::UnpackPostgres,
         Extra::Routers => Step::UnpackRouters,
+        Extra::Resolvers => Step::UnpackResolvers,
         Extra::CrossCompiler(architecture) => Step::InstallStandardLibrary(architecture),
         Extra::Guest(linux) => {
             let mirror = facts.mirror.clone().ok_or(

@@ -108,6 +108,18 @@ pub(super) const PARTS: &[Part] = &[
     part("helm", "*::full::helm_*", &[HELM_CLI]),
     part("browser", "*::ui::full::*", &[Need::Setup(Extra::Browser)]),
     part("bgp", "*suite::bgp::*", &[Need::Setup(Extra::Routers)]).with_root(),
+    part(
+        "global-dns",
+        "*::global_dns::full::*",
+        &[Need::Setup(Extra::Resolvers)],
+    )
+    .with_root(),
+    part(
+        "global-dns",
+        "*::global_dns::gateways::full::*",
+        &[Need::Setup(Extra::Acme)],
+    )
+    .with_root(),
     part("dns", "*::dns_policies::full::*", &[]),
     part(
         "forwarding",

@@ -97,6 +97,7 @@ fn after(mut facts: Facts, plan: &Plan) -> Facts {
             Step::BuildPrograms { of, .. } => facts.present.push(Extra::Programs(of)),
             Step::UnpackTestRegistry => facts.present.push(Extra::TestRegistry),
             Step::UnpackPostgres => facts.present.push(Extra::Postgres),
+            Step::UnpackResolvers => facts.present.push(Extra::Resolvers),
             Step::UnpackRouters => facts.present.push(Extra::Routers),
             Step::UnpackEtcd => drop(facts.etcds.insert(EtcdVersion(3, 4, 23))),
             Step::UnpackNewerEtcd(_) => {

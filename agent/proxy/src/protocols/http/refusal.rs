@@ -105,7 +105,9 @@ impl Refusal {
             Self::TooManyRequests => {
                 "The client has more open requests than the max-requests of the service"
             }
-            Self::Timeout => "The server has not responded within the timeout of the service",
+            Self::Timeout => {
+                "The server has not responded within the timeout of the service or route"
+            }
             Self::Interrupted => "The connection to the server has ended before the response",
             Self::NoRoute => "No route matches the request",
             Self::InvalidRoute => "The route has no valid backend; its status says why",
