@@ -3,6 +3,7 @@
 //! Every number in its output is measured while it runs.
 
 mod equal_addresses;
+mod external_client;
 mod failover;
 mod kubernetes;
 mod names;
@@ -22,7 +23,7 @@ use landbridge_lab::{Deployment, LabName, Programs, RunningPod, try_wait_until};
 use landbridge_output::print_line;
 
 use crate::mesh::{Mesh, WEB_PORT};
-use crate::program_name;
+use crate::{global_dns, program_name};
 
 /// Good requests in a row that make a state stable: one second of them.
 const MIN_GOOD: usize = 50;
@@ -65,7 +66,13 @@ impl Run {
         }
 
         heading("Two clusters on this machine: every node and pod is a network namespace")?;
-        let mut mesh = Mesh::start(LabName::unique("tour")?, self.manifests.as_deref())?;
+        let mut mesh = Mesh::start_build(
+            LabName::unique("tour")?,
+            self.manifests.as_deref(),
+            Programs::beside_this()?,
+            [global_dns::FLAGS; 2],
+            |_| {},
+        )?;
         for cluster in [&mesh.a, &mesh.b] {
             let (name, nodes) = (cluster.cluster(), cluster.nodes().count());
             let pods: Vec<&str> = cluster.pods().iter().map(RunningPod::name).collect();
@@ -123,7 +130,8 @@ fn show_all(mesh: &mut Mesh) -> anyhow::Result<()> {
     policy_applies_across_clusters(mesh)?;
     failover::show(mesh)?;
     requests::show(mesh)?;
-    names::show(mesh)
+    names::show(mesh)?;
+    external_client::show(mesh)
 }
 
 /// Runs `clusterctl` and shows its output, as if the user had typed `args`.
