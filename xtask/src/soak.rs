@@ -78,7 +78,7 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
 
     let suite = args.rest.first().and_then(|first| first.to_str());
     let extras: &[Extra] = match suite {
-        Some("matrix") => &[Extra::Routers],
+        Some("matrix") => &[Extra::Routers, Extra::Resolvers],
         Some("kubernetes") => &setup::KUBERNETES_TESTS,
         Some("mcs") => &[Extra::Kubernetes, Extra::Programs(&setup::MCS_TESTS)],
         Some("gateway") => &[Extra::Kubernetes, Extra::Programs(&setup::GATEWAY_TESTS)],

@@ -36,6 +36,7 @@ mod outcome;
 mod probe;
 mod quota;
 mod scene;
+mod sites;
 mod slow_store;
 mod spillover;
 mod tenant;
@@ -56,7 +57,7 @@ use self::faults::Aftermath;
 pub use self::faults::Fault;
 pub use self::outcome::Outcome;
 pub(crate) use self::probe::ProbeArgs;
-use self::scene::Scene;
+use self::scene::{Edge, Scene};
 use self::traffic::Traffic;
 pub use self::verdict::CellOutcome;
 use self::verdict::Timeline;
@@ -137,16 +138,28 @@ impl Matrix {
         let mut clients = clients.to_vec();
         clients.retain(|&client| fault.applies_to(client));
 
+        // The external host cannot exchange routes with several clusters that are behind NAT.
+        if self.settings.addresses != Addresses::Distinct {
+            clients.retain(|client| !client.uses_all_sites());
+        }
+
+        let edge = if clients.iter().any(|client| client.uses_all_sites()) {
+            Edge::AllSites
+        } else if fault.moves_routes() || clients.iter().any(|client| client.is_announced()) {
+            Edge::Router
+        } else {
+            Edge::StaticRoutes
+        };
+
         // A lab with other settings is removed before the new lab starts.
         let setup = fault.setup();
-        let has_router = fault.moves_routes() || clients.iter().any(|client| client.is_announced());
-        let is_reusable =
-            |scene: &Scene| scene.setup == setup && scene.router.is_some() == has_router;
+        let is_reusable = |scene: &Scene| scene.setup == setup && scene.edge == edge;
         let reusable_scene = self.scene.take().filter(is_reusable);
         let mut scene = match reusable_scene {
             Some(scene) => scene,
-            None => Scene::start(&self.settings, setup, has_router)
-                .context("cannot start the clusters")?,
+            None => {
+                Scene::start(&self.settings, setup, edge).context("cannot start the clusters")?
+            }
         };
         let outcome = self.observe(&mut scene, fault, &clients);
         if let Some(folder) = &self.settings.logs {

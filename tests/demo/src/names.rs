@@ -200,6 +200,7 @@ fn answer(query: &[u8], client: IpAddr, is_tcp: bool) -> Option<Vec<u8>> {
 pub fn query(name: &str, is_ipv4: bool) -> anyhow::Result<Vec<u8>> {
     let mut query = MessageBuilder::new_vec().question();
     query.header_mut().set_id(7);
+    query.header_mut().set_rd(true);
     query.push((
         name.parse::<Name<Vec<u8>>>()?,
         if is_ipv4 { Rtype::A } else { Rtype::AAAA },
@@ -230,9 +231,14 @@ pub fn resolve(server: IpAddr, name: &str, is_tcp: bool) -> anyhow::Result<Vec<I
         let mut answer = [0; 4096];
         socket.recv(&mut answer).map(|len| answer[..len].to_vec())
     };
-    let answer = Message::from_octets(ask().context("no answer")?)?;
+    addresses_in(&ask().context("no answer")?, &query)
+}
+
+/// Returns the addresses in the response to `query`, or its response code as an error.
+pub(crate) fn addresses_in(response: &[u8], query: &[u8]) -> anyhow::Result<Vec<IpAddr>> {
+    let answer = Message::from_octets(response)?;
     anyhow::ensure!(
-        answer.is_answer(Message::from_slice(&query)?),
+        answer.is_answer(Message::from_slice(query)?),
         "the answer to another query"
     );
     anyhow::ensure!(answer.no_error(), "{}", answer.header().rcode());

@@ -74,6 +74,13 @@ pub(crate) fn run(args: &Args) -> Result<()> {
             continue;
         }
 
+        if !clients.iter().any(|&client| fault.applies_to(client)) {
+            summaries.push(format!(
+                "- {fault}: skipped: it applies to none of these clients"
+            ));
+            continue;
+        }
+
         let start = Instant::now();
         match matrix.run(fault, clients) {
             Ok(outcome) => {

@@ -230,9 +230,17 @@ impl Health {
         // The clients with the admin role run only while it is revoked, and denied traffic is no failure of the service.
         let is_denied = client.needs_admin_role;
         let may_have_failed = experience.possible_failures > 0 && !is_denied;
-        let has_failed = experience.certain_failures >= NOTICEABLE_FAILURES && !is_denied;
+        // Cluster a cannot count the failures of the clients that enter at another cluster.
+        let is_countable = !is_denied && !client.uses_all_sites();
+        let has_failed = experience.certain_failures >= NOTICEABLE_FAILURES && is_countable;
 
-        let is_innocent = |backend: &&Backend| !diagnosis.suspects.contains(backend);
+        // If cluster a cannot reach cluster b, the clients that enter at b may not reach a either.
+        let mut suspects = diagnosis.suspects.to_vec();
+        if client.uses_all_sites() && diagnosis.unreachable == Some(Backend::B) {
+            suspects.push(Backend::A);
+        }
+
+        let is_innocent = |backend: &&Backend| !suspects.contains(backend);
         let is_hidden =
             |backend: &Backend| self.bad_attempts == 0 && !self.ejected.contains(backend);
 
@@ -267,14 +275,16 @@ impl fmt::Display for Health {
 fn ask_why(scene: &Scene, client: Client) -> Result<Value> {
     // For an external client, `why` examines no backends. So the question is asked for a sender that takes the same path
     // from the first node on: the node itself, or for the Gateway a pod without an egress policy.
-    let is_gateway = client.frontend == Frontend::Gateway;
+    let is_gateway = client.has_gateway();
     let sender = match client.origin() {
         Origin::Pod => format!("a/shop/{CLIENT_POD}"),
         Origin::External if is_gateway => format!("a/shop/{STRANGER_POD}"),
         Origin::Node | Origin::External => format!("a/{CLIENT_NODE}"),
     };
-    let service = if is_gateway {
+    let service = if client.frontend == Frontend::Gateway {
         "landbridge-gateway-door".to_owned()
+    } else if is_gateway {
+        format!("landbridge-gateway-{}", client.name)
     } else {
         scene.service_name(client)
     };

@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use super::clients::{Announcement, Backend};
 use super::faults::signal;
-use super::scene::{AGENT, CLIENT_NODE, ROUTER, Scene, manifests_folder, node_file};
+use super::scene::{AGENT, CLIENT_NODE, Edge, ROUTER, Scene, manifests_folder, node_file};
+use super::sites::{self, ALL_SITES};
 use crate::Router;
 
 /// The node that gets the external clients if the clients' node does not.
@@ -36,7 +37,7 @@ pub(super) const L2_EXTERNAL_IPS: [IpAddr; 2] = [
 ];
 
 /// The label with which pools, advertisements and policies select a service.
-const LABEL: &str = "announced-with";
+pub(super) const LABEL: &str = "announced-with";
 
 const FRR_CONFIG: &str = "
 route-map from-nodes permit 10
@@ -47,7 +48,7 @@ router bgp 65000
  neighbor nodes peer-group
  neighbor nodes remote-as 64512
  neighbor nodes bfd
- bgp listen range 172.30.1.0/24 peer-group nodes
+ bgp listen range 172.30.0.0/16 peer-group nodes
  address-family ipv4 unicast
   neighbor nodes route-map from-nodes in
   neighbor nodes route-map to-nodes out
@@ -101,10 +102,16 @@ pub(super) fn start_router(lab: &Lab) -> Result<Router> {
 }
 
 /// Returns the pools, the L2 policy and the BGP objects of the cluster of a backend.
-pub(super) fn objects(cluster: Backend) -> Vec<Value> {
-    let bgp_pool = pool("bgp", BGP_POOL_IPS);
+pub(super) fn objects(cluster: Backend, edge: Edge) -> Vec<Value> {
+    let mut objects = vec![pool("bgp", BGP_POOL_IPS)];
+    if edge == Edge::AllSites {
+        objects.extend(sites::objects(cluster));
+    }
+    if edge == Edge::AllSites || cluster == Backend::A {
+        objects.extend(bgp_objects(cluster));
+    }
     if cluster != Backend::A {
-        return vec![bgp_pool];
+        return objects;
     }
 
     let l2_policy = json!({
@@ -113,20 +120,16 @@ pub(super) fn objects(cluster: Backend) -> Vec<Value> {
         "loadBalancerIPs": true,
         "externalIPs": true,
     });
-    let mut objects = vec![
-        bgp_pool,
-        pool("l2", L2_POOL_IPS),
-        object("CiliumL2AnnouncementPolicy", "l2", &l2_policy),
-    ];
-    objects.extend(bgp_objects());
+    objects.push(pool("l2", L2_POOL_IPS));
+    objects.push(object("CiliumL2AnnouncementPolicy", "l2", &l2_policy));
     objects
 }
 
-fn bgp_objects() -> [Value; 3] {
+fn bgp_objects(cluster: Backend) -> [Value; 3] {
     let peer = json!({
         "name": "router",
         "peerASN": 65_000,
-        "peerAddress": "172.30.1.254",
+        "peerAddress": Ipv4Addr::new(172, 30, 1 + cluster as u8, 254),
         "peerConfigRef": {"name": "router"},
     });
     let instances =
@@ -141,12 +144,18 @@ fn bgp_objects() -> [Value; 3] {
     });
     let mut peer_config = object("CiliumBGPPeerConfig", "router", &session);
     // All programs of the lab share one machine, which may delay packets for longer than the default allows.
-    peer_config["metadata"]["annotations"] = json!({"landbridge.io/bfd": "1s"});
+    // Anycast has a deadline for the loss of cluster b, so the other clusters have a shorter interval.
+    let bfd_interval = if cluster == Backend::A { "1s" } else { "500ms" };
+    peer_config["metadata"]["annotations"] = json!({"landbridge.io/bfd": bfd_interval});
 
+    let mut announced = vec![ALL_SITES];
+    if cluster == Backend::A {
+        announced.push("bgp");
+    }
     let services = json!({"advertisements": [{
         "advertisementType": "Service",
         "service": {"addresses": ["LoadBalancerIP", "ExternalIP"]},
-        "selector": selector("bgp"),
+        "selector": {"matchExpressions": [{"key": LABEL, "operator": "In", "values": announced}]},
     }]});
     let mut advertisement = object("CiliumBGPAdvertisement", "services", &services);
     advertisement["metadata"]["labels"] = json!({LABEL: "bgp"});
@@ -164,11 +173,11 @@ fn pool(protocol: &str, addresses: [IpAddr; 2]) -> Value {
     object("CiliumLoadBalancerIPPool", protocol, &spec)
 }
 
-fn selector(protocol: &str) -> Value {
+pub(super) fn selector(protocol: &str) -> Value {
     json!({"matchLabels": {LABEL: protocol}})
 }
 
-fn object(kind: &str, name: &str, spec: &Value) -> Value {
+pub(super) fn object(kind: &str, name: &str, spec: &Value) -> Value {
     let version = match kind {
         "CiliumL2AnnouncementPolicy" => "cilium.io/v2alpha1",
         _ => "cilium.io/v2",
@@ -176,20 +185,28 @@ fn object(kind: &str, name: &str, spec: &Value) -> Value {
     json!({"apiVersion": version, "kind": kind, "metadata": {"name": name}, "spec": spec})
 }
 
-/// Waits until no route of the router leads to another node than this one.
+/// Waits until no route of the router leads to another node of cluster a than this one.
 pub(super) fn wait_until_routes_lead_to(scene: &Scene, node: &str) -> Result<()> {
     let Some(router) = &scene.router else {
         return Ok(());
     };
-    let node_ips = scene.lab.host(node)?.addresses();
-    let node_ips = node_ips.context("a node has no addresses")?;
+    let avoided_node = if node == CLIENT_NODE {
+        OTHER_NODE
+    } else {
+        CLIENT_NODE
+    };
+    let avoided_ips = scene.lab.host(avoided_node)?.addresses();
+    let avoided_ips = avoided_ips.context("a node has no addresses")?;
+
+    let mut addresses = [BGP_POOL_IPS, BGP_EXTERNAL_IPS].concat();
+    addresses.extend(sites::addresses_of_a(true));
 
     let what = format!("the router to use only node {node}");
     Ok(try_wait_until(&what, WAIT_TIMEOUT, || -> Result<()> {
-        for address in [BGP_POOL_IPS, BGP_EXTERNAL_IPS].as_flattened() {
+        for address in &addresses {
             let hops = router.next_hops(&address.to_string())?;
             ensure!(
-                hops.iter().all(|hop| node_ips.contains(hop)),
+                !hops.iter().any(|hop| avoided_ips.contains(hop)),
                 "{address} leads to {hops:?}"
             );
         }

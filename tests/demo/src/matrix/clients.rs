@@ -8,9 +8,12 @@ use serde::{Deserialize, Serialize};
 
 use self::Announcement::{BgpExternalIp, BgpPool, BgpShared, L2ExternalIp, L2Pool};
 use self::Balancing::{ConnectionLimit, Maglev};
-use self::Frontend::{Announced, Balanced, ClusterIp, Dsr, Gateway, HostNetwork, Import, NodePort};
+use self::Frontend::{
+    Announced, Balanced, ClusterIp, Dsr, Gateway, HostNetwork, Import, NodePort, Sites,
+};
 use self::Policy::{EgressRule, IngressRule, Mtls, Port};
 use self::Protocol::{Dns, Grpc, GrpcStream, Http, Https, Tcp, Tls, Udp, WebSocket};
+use crate::global_dns::Resolver;
 
 /// Every kind of client. Each one calls a global service of its own, so that `status` can be compared with it.
 #[rustfmt::skip]
@@ -44,6 +47,10 @@ pub const CLIENTS: &[Client] = &[
     announced("bgp-external-ip", BgpExternalIp, "TCP through a BGP router to an external IP"),
     announced("l2",              L2Pool,        "TCP from an external client to an address from a pool object, with ARP and NDP"),
     announced("l2-external-ip",  L2ExternalIp,  "TCP from an external client to an external IP, with ARP and NDP"),
+    sites("anycast",         Steering::Anycast,                Tcp,  "TCP through a BGP router to an address that all clusters announce"),
+    sites("anycast-gateway", Steering::Anycast,                Http, "HTTP/1.1 to a global Gateway whose address all clusters announce"),
+    sites("unbound",         Steering::Dns(Resolver::Unbound), Tcp,  "TCP to a name that Unbound resolves to the BGP address of any cluster"),
+    sites("bind",            Steering::Dns(Resolver::Bind),    Http, "HTTP/1.1 to a name that BIND resolves to the Gateway of any cluster, with ARP and NDP"),
     admin("admin-tcp",        ClusterIp,   Tcp,        Port,        "`tcp`, allowed only for `role: admin`"),
     admin("admin-ingress",    ClusterIp,   Http,       IngressRule, "`ingress-rule`, to a path for `role: admin`"),
     admin("admin-egress",     ClusterIp,   Http,       EgressRule,  "`egress-rule`, to a path for `role: admin`"),
@@ -84,6 +91,17 @@ pub(super) enum Frontend {
     Gateway,
     /// An external address that the nodes announce because of Cilium's objects.
     Announced(Announcement),
+    /// An external address in every cluster. With HTTP it belongs to a Gateway, and otherwise to the service.
+    Sites(Steering),
+}
+
+/// What decides at which cluster an external client enters.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Steering {
+    /// All clusters announce the same address, with direct server return and Maglev.
+    Anycast,
+    /// Each cluster announces its own address, and answers for the DNS zone. Gateways use no BGP.
+    Dns(Resolver),
 }
 
 /// Where an announced address comes from, and how the nodes announce it.
@@ -146,7 +164,7 @@ pub(super) enum Origin {
     Pod,
     /// The host network of node a1.
     Node,
-    /// A host outside of all clusters, whose traffic enters at node a1.
+    /// A host outside of all clusters, whose traffic enters at node a1, or with [`Frontend::Sites`] at any cluster.
     External,
 }
 
@@ -210,6 +228,15 @@ const fn announced(
     client(name, Announced(announcement), Tcp, Port, description)
 }
 
+const fn sites(
+    name: &'static str,
+    steering: Steering,
+    protocol: Protocol,
+    description: &'static str,
+) -> Client {
+    client(name, Sites(steering), protocol, Port, description)
+}
+
 const fn admin(
     name: &'static str,
     frontend: Frontend,
@@ -247,16 +274,49 @@ impl Client {
 
     /// Whether its address comes from Cilium's objects. The matrix then needs FRR.
     pub fn is_announced(self) -> bool {
-        matches!(self.frontend, Announced(_))
+        matches!(self.frontend, Announced(_) | Sites(_))
     }
 
     pub(super) fn is_behind_bgp_router(self) -> bool {
-        matches!(self.frontend, Announced(announcement) if announcement.is_bgp())
+        match self.frontend {
+            Announced(announcement) => announcement.is_bgp(),
+            Sites(steering) => steering == Steering::Anycast || !self.has_gateway(),
+            _ => false,
+        }
+    }
+
+    /// Whether it can enter at any cluster.
+    pub(super) fn uses_all_sites(self) -> bool {
+        matches!(self.frontend, Sites(_))
+    }
+
+    /// The number of clusters at which it can enter. Each of them gets the rate of the other clients.
+    pub(super) fn site_count(self) -> u32 {
+        if self.uses_all_sites() { 3 } else { 1 }
+    }
+
+    /// Whether a Gateway terminates its connections.
+    pub(super) fn has_gateway(self) -> bool {
+        self.frontend == Gateway || (self.uses_all_sites() && self.protocol == Http)
+    }
+
+    /// Returns the same kind of client with only one site, which is cluster a.
+    pub(super) fn at_one_site(self) -> Self {
+        let frontend = match self.frontend {
+            Sites(_) if self.has_gateway() => Gateway,
+            Sites(Steering::Anycast) => Announced(BgpPool),
+            Sites(Steering::Dns(_)) => Announced(BgpShared),
+            other => other,
+        };
+        Self { frontend, ..self }
     }
 
     /// Whether its backends reply with direct server return.
     pub(super) fn has_dsr(self) -> bool {
-        matches!(self.frontend, Dsr | Announced(BgpPool))
+        matches!(
+            self.frontend,
+            Dsr | Announced(BgpPool) | Sites(Steering::Anycast)
+        )
     }
 
     /// The port of its service, of its backends, and of its Gateway listener.
@@ -278,7 +338,7 @@ impl Client {
         match self.frontend {
             ClusterIp | Import | Balanced => Origin::Pod,
             HostNetwork => Origin::Node,
-            NodePort | Dsr | Gateway | Announced(_) => Origin::External,
+            NodePort | Dsr | Gateway | Announced(_) | Sites(_) => Origin::External,
         }
     }
 
@@ -294,12 +354,16 @@ impl Client {
 
     /// Whether each request on a connection gets a backend of its own.
     pub(super) fn is_balanced_per_request(self) -> bool {
-        matches!(self.frontend, Balanced | Gateway) && matches!(self.protocol, Http | Https | Grpc)
+        (self.frontend == Balanced || self.has_gateway())
+            && matches!(self.protocol, Http | Https | Grpc)
     }
 
     /// The lifetimes of its new and of its long-lived connections.
     pub(super) fn lifetimes(self) -> [Lifetime; 2] {
-        if self.is_balanced_per_request() || self.protocol.is_udp() {
+        // DNS can help a long-lived connection only if its client replaces it.
+        let resolves_names = matches!(self.frontend, Sites(Steering::Dns(_)));
+
+        if self.is_balanced_per_request() || self.protocol.is_udp() || resolves_names {
             [Lifetime::New, Lifetime::Pooled]
         } else {
             [Lifetime::New, Lifetime::Pinned]

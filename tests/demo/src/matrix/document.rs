@@ -16,7 +16,7 @@ mechanisms.
 
 The test has three clusters with default settings. Every service is global, and has one backend in each cluster. The clients are
 on one node of cluster a, or enter the mesh there. They use IPv4 and IPv6, wait 2 s for a response, and never retry. The BGP
-router is FRR.
+router is FRR. The clients of [anycast](anycast.md) and of the [DNS zone](global-dns.md) enter at all three clusters.
 
 - **New connections** carry one request each.
 - **Pooled connections** are long-lived, and the client replaces one after a failure. UDP sockets and connections with L7 load
@@ -209,6 +209,7 @@ fn describe_expectation(expectation: Expectation) -> (String, &'static str) {
                 Ending::ErrorOrSilence => "get no more responses",
                 Ending::PossibleError => "may end with an error",
                 Ending::PossibleSilence => "stay open, but may stall",
+                Ending::PossibleErrorOrSilence => "may stall, or end with an error",
             };
             (format!("{subject} {fate}."), reason)
         }

@@ -2,6 +2,8 @@
 //!
 //! An expectation never depends on the IP family. Every expectation that lets a client notice something has a reason.
 
+mod sites;
+
 use std::time::Duration;
 
 use super::Addresses;
@@ -73,6 +75,8 @@ pub(super) enum Ending {
     PossibleError,
     /// It stays open, but its responses may be late or missing.
     PossibleSilence,
+    /// It goes on, ends with an error, or gets no more responses.
+    PossibleErrorOrSilence,
 }
 
 /// What `status`, `services` and `why` say during a fault, besides agreeing with the clients.
@@ -112,6 +116,10 @@ pub(super) fn equivalent_client(fault: Fault, client: Client, addresses: Address
 
 /// Returns what the clients of one kind get during a fault.
 pub(super) fn expectation(fault: Fault, client: Client, lifetime: Lifetime) -> Expectation {
+    if let Frontend::Sites(steering) = client.frontend {
+        return sites::expectation(fault, client, steering, lifetime);
+    }
+
     match lifetime {
         Lifetime::Pinned => of_pinned_connections(fault, client),
         // Open UDP sessions stay with a backend that new connections avoid.

@@ -201,6 +201,12 @@ impl Fault {
             return client.is_behind_bgp_router();
         }
 
+        // These clients need a router that is directly connected to the nodes of all clusters.
+        let is_behind_nat = matches!(self.setup(), Setup::Detour | Setup::Transit);
+        if client.uses_all_sites() && (is_behind_nat || self == Self::VpnUplink) {
+            return false;
+        }
+
         // The clients with the admin role differ from the others only if the role is revoked.
         !client.needs_admin_role
             || matches!(
@@ -267,7 +273,9 @@ impl Fault {
     pub(super) fn min_duration(self) -> Duration {
         match self {
             // Longer than 30 s, which is a common drain timeout.
-            Self::ProxyUpgrade | Self::DeadClientProxy => Duration::from_secs(40),
+            Self::ProxyUpgrade | Self::DeadClientProxy | Self::DeadServerProxy => {
+                Duration::from_secs(40)
+            }
             // Long enough for the link to go down four times.
             Self::FlappingLink => Duration::from_secs(33),
             _ => Duration::ZERO,

@@ -8,6 +8,7 @@ use serde_json::{Value, json};
 use super::clients::{Backend, Balancing, CLIENTS, Client, Frontend, Origin, Policy, Protocol};
 use super::probe::{Certificate, SERVER_NAME};
 use super::scene::CLIENT_NODE;
+use super::sites;
 
 /// Node a1 announces both addresses of the Gateway while it is healthy.
 pub(super) const GATEWAY_IPS: [IpAddr; 2] = [
@@ -50,7 +51,7 @@ pub(super) fn node(name: &str, addresses: NodeAddresses, pod_cidrs: &[String]) -
     let mut node = crate::manifests::node(name, addresses, pod_cidrs);
 
     // An excluded node announces an address only if no other node can.
-    if name != CLIENT_NODE {
+    if name.starts_with(Backend::A.cluster()) && name != CLIENT_NODE {
         node["metadata"]["labels"] =
             json!({"node.kubernetes.io/exclude-from-external-load-balancers": ""});
     }
@@ -83,8 +84,11 @@ pub(super) fn policies() -> Vec<Value> {
 
     for &client in CLIENTS {
         if client.origin() != Origin::Pod {
-            let is_gateway = client.frontend == Frontend::Gateway;
-            let entity = if is_gateway { "ingress" } else { "all" };
+            let entity = if client.has_gateway() {
+                "ingress"
+            } else {
+                "all"
+            };
             ingress.push(json!({"fromEntities": [entity], "toPorts": whole_port(client)}));
             continue;
         }
@@ -186,10 +190,14 @@ pub(super) fn gateway(certificate: &Certificate) -> Vec<Value> {
         "metadata": {"name": "door", "namespace": "shop"},
         "stringData": {"tls.crt": certificate.certificate_pem, "tls.key": certificate.key_pem},
     });
-    vec![object(GATEWAY_API, "Gateway", "door", &spec), secret]
+    vec![gateway_object("door", &spec), secret]
 }
 
-fn listener(client: Client) -> Value {
+pub(super) fn gateway_object(name: &str, spec: &Value) -> Value {
+    object(GATEWAY_API, "Gateway", name, spec)
+}
+
+pub(super) fn listener(client: Client) -> Value {
     let mut listener = json!({"name": client.name, "port": client.port()});
     listener["protocol"] = match client.protocol {
         Protocol::Tcp => "TCP",
@@ -246,8 +254,15 @@ pub(super) fn service(client: Client, name: &str, cluster: Backend) -> Vec<Value
     }
 
     service["metadata"]["annotations"] = annotations;
-    if let Frontend::Announced(announcement) = client.frontend {
-        announcement.add_to(&mut service, cluster);
+    match client.frontend {
+        Frontend::Announced(announcement) => announcement.add_to(&mut service, cluster),
+        Frontend::Sites(_) if client.has_gateway() => {
+            let mut route = route(client, name);
+            sites::attach_route(client, &mut route);
+            objects.push(route);
+        }
+        Frontend::Sites(_) => sites::expose_service(client, &mut service, cluster),
+        _ => {}
     }
     objects.push(service);
     objects

@@ -10,7 +10,7 @@ mod server;
 mod tls;
 mod uploads;
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, SystemTime};
 use std::{fmt, io};
 
@@ -59,7 +59,8 @@ pub(super) enum Role {
 pub(super) struct Probe {
     /// Identifies the cell in its samples.
     pub(super) cell: usize,
-    pub(super) target: SocketAddr,
+    pub(super) target: Target,
+    pub(super) port: u16,
     pub(super) protocol: Protocol,
     pub(super) path: String,
     pub(super) lifetime: Lifetime,
@@ -67,6 +68,18 @@ pub(super) struct Probe {
     pub(super) interval: Duration,
     /// The longest wait for a response, including the time to connect.
     pub(super) timeout: Duration,
+}
+
+/// Where a probe opens its connections.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) enum Target {
+    Address(IpAddr),
+    /// The name is resolved for each connection, and only its first address is tried.
+    Name {
+        name: String,
+        resolver: IpAddr,
+        is_ipv4: bool,
+    },
 }
 
 /// The result of one request.

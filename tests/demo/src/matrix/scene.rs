@@ -1,7 +1,7 @@
 //! The three connected clusters of the matrix, with their backends.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
@@ -20,10 +20,12 @@ use super::announcements::{self, L2_EXTERNAL_IPS, L2_POOL_IPS};
 use super::borders::Layout;
 use super::clients::{Backend, Cell, Client, Family, Frontend, Origin};
 use super::manifests::{self, EXTERNAL_IP_CIDRS, EXTERNAL_IPS, GATEWAY_IPS};
-use super::probe::{Certificate, LISTENING, Role};
+use super::probe::{Certificate, LISTENING, Role, Target};
+use super::sites;
 use super::spillover::Flows;
 use super::{Addresses, Settings};
 use crate::Router;
+use crate::global_dns::start_resolvers;
 use crate::mesh::{alias_in, config_in, write_config};
 
 /// The node of the clients, at which external traffic enters.
@@ -68,10 +70,20 @@ pub(super) enum Setup {
     Transit,
 }
 
+/// What the external host runs for the external clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Edge {
+    StaticRoutes,
+    /// FRR, with sessions to cluster a.
+    Router,
+    /// FRR with sessions to all clusters, and the resolvers.
+    AllSites,
+}
+
 pub(super) struct Scene {
     // Fields are dropped in this order: programs end before their lab is removed.
     servers: BTreeMap<Backend, Process>,
-    /// The programs that faults have started, such as the proxies that have taken over in an upgrade.
+    /// The resolvers, and the programs that faults have started, such as the proxies that have taken over in an upgrade.
     pub(super) processes: Vec<Process>,
     /// The programs of a hostile tenant, which end with their fault.
     pub(super) tenant_processes: Vec<Process>,
@@ -82,6 +94,7 @@ pub(super) struct Scene {
     pub(super) lab: Lab,
     pub(super) programs: Programs,
     pub(super) setup: Setup,
+    pub(super) edge: Edge,
     /// Both are set if the clusters are behind firewalls.
     pub(super) layout: Option<Layout>,
     pub(super) firewall: Option<Firewall>,
@@ -96,7 +109,7 @@ pub(super) struct Scene {
 
 impl Scene {
     /// Starts and connects the clusters. They have no services yet.
-    pub(super) fn start(settings: &Settings, setup: Setup, has_router: bool) -> Result<Self> {
+    pub(super) fn start(settings: &Settings, setup: Setup, edge: Edge) -> Result<Self> {
         let programs = &settings.programs;
         let addresses = settings.addresses;
 
@@ -120,12 +133,13 @@ impl Scene {
         let lab = Lab::start(spec)?;
         let firewall = layout.map(|_| Firewall::start(&lab)).transpose()?;
         let certificate = Certificate::generate()?;
+        let has_router = edge != Edge::StaticRoutes;
         let router = has_router
             .then(|| announcements::start_router(&lab))
             .transpose()?;
 
         let clusters = thread::scope(|scope| {
-            let start = |backend| start_cluster(&lab, settings, setup, backend, &certificate);
+            let start = |backend| start_cluster(&lab, settings, setup, edge, backend, &certificate);
             let threads = Backend::ALL.map(|backend| scope.spawn(move || start(backend)));
             threads
                 .into_iter()
@@ -147,6 +161,7 @@ impl Scene {
             lab,
             programs: programs.clone(),
             setup,
+            edge,
             layout,
             firewall,
             certificate,
@@ -157,7 +172,7 @@ impl Scene {
         for backend in Backend::ALL {
             scene.start_server(backend)?;
             if has_router {
-                let objects = manifests::file(&announcements::objects(backend));
+                let objects = manifests::file(&announcements::objects(backend, edge));
                 scene
                     .cluster(backend)
                     .apply("announcements.yaml", &objects)?;
@@ -165,6 +180,10 @@ impl Scene {
         }
         for (external_ip, node_ip) in EXTERNAL_IPS.into_iter().zip(scene.client_node_ips()?) {
             scene.ip(ROUTER, &format!("route add {external_ip} via {node_ip}"))?;
+        }
+        if edge == Edge::AllSites {
+            let resolvers = start_resolvers(&scene.lab.host(ROUTER)?, &sites::NAME_SERVERS)?;
+            scene.processes.extend(resolvers);
         }
         scene.open_ports()?;
 
@@ -298,14 +317,17 @@ impl Scene {
         }
     }
 
-    /// The address that the client of a cell calls.
-    pub(super) fn target(&self, cell: Cell) -> Result<SocketAddr> {
+    /// The address or name, and the port, that the client of a cell calls.
+    pub(super) fn target(&self, cell: Cell) -> Result<(Target, u16)> {
         let name = self.service_name(cell.client);
         let service = self.services.iter().find(|service| service["name"] == name);
         let service = service.with_context(|| format!("there is no service {name}"))?;
 
         let mut port = cell.client.port();
         let addresses = match cell.client.frontend {
+            Frontend::Sites(steering) => {
+                return Ok((sites::target(cell.client, steering, cell.family), port));
+            }
             Frontend::Gateway => GATEWAY_IPS,
             Frontend::Dsr => EXTERNAL_IPS,
             Frontend::Announced(announcement) => announcement.addresses(),
@@ -320,7 +342,7 @@ impl Scene {
             .into_iter()
             .find(|address| address.is_ipv4() == (cell.family == Family::Ipv4))
             .with_context(|| format!("there is no address for {cell}"))?;
-        Ok(SocketAddr::new(address, port))
+        Ok((Target::Address(address), port))
     }
 
     /// Waits until the external host sends all traffic to the clients' node, so that a fault of that node affects it.
@@ -338,7 +360,9 @@ impl Scene {
         let [node_ip, _] = self.client_node_ips()?;
 
         let what = "the clients' node to announce all addresses with ARP and NDP";
-        let addresses = [GATEWAY_IPS, L2_POOL_IPS, L2_EXTERNAL_IPS].concat();
+        let mut addresses = [GATEWAY_IPS, L2_POOL_IPS, L2_EXTERNAL_IPS].concat();
+        addresses.extend(sites::addresses_of_a(false));
+
         Ok(try_wait_until(what, WAIT_TIMEOUT, || {
             // The host knows no MAC address if no client has used the address yet.
             let mut known = addresses.iter().copied().filter_map(mac_address_of);
@@ -515,6 +539,7 @@ fn start_cluster(
     lab: &Lab,
     settings: &Settings,
     setup: Setup,
+    edge: Edge,
     backend: Backend,
     certificate: &Certificate,
 ) -> Result<Deployment> {
@@ -543,8 +568,9 @@ fn start_cluster(
         let addresses = addresses.context("a node has no addresses")?;
         let mut pod_cidrs = addresses.pod_cidrs().map(|cidr| cidr.to_string());
         if backend == Backend::B {
-            // A few pods are enough to make this node reuse an address.
-            pod_cidrs[0] = pod_cidrs[0].replace("/24", "/29");
+            // A few pods are enough to make this node reuse an address. Each Gateway needs one, too.
+            let prefix_len = if edge == Edge::AllSites { "/28" } else { "/29" };
+            pod_cidrs[0] = pod_cidrs[0].replace("/24", prefix_len);
         }
 
         let mut object = manifests::node(&node, addresses, &pod_cidrs);
@@ -576,6 +602,10 @@ fn start_cluster(
         Setup::TcFilters => agent_flags.extend(["--tc", "clsact"]),
         Setup::BandwidthManager => agent_flags.push("--bandwidth-manager"),
         Setup::DirectNodeRoutes => agent_flags.extend(["--routing=direct", "--direct-node-routes"]),
+    }
+
+    if edge == Edge::AllSites {
+        apiserver_flags.extend(sites::APISERVER_FLAGS);
     }
 
     // Only cluster a is connected to the simulated peers, so the others would read all pods.

@@ -17,8 +17,8 @@ pub(super) const NAMESPACE: &str = "aaa";
 /// The spare hosts on the clients' node, and on the node in cluster b.
 pub(super) const NEIGHBOUR_HOST: &str = "a1p3";
 const SPY_HOST: &str = "b1p3";
-/// The node in cluster b has this many pod addresses.
-const POD_ADDRESSES: usize = 4;
+/// The node in cluster b has at most this many pod addresses.
+const POD_ADDRESSES: usize = 12;
 
 /// Returns a policy with DNS rules for 5,200 ports.
 pub(super) fn greedy_policy() -> Value {

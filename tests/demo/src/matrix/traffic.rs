@@ -12,6 +12,7 @@ use super::Settings;
 use super::clients::{Backend, Balancing, Cell, Client, Lifetime, Origin};
 use super::probe::{Probe, Role, Sample};
 use super::scene::{STRANGER_POD, Scene};
+use super::sites;
 
 /// The time between two requests on a long-lived connection.
 const LONG_LIVED_INTERVAL: Duration = Duration::from_secs(1);
@@ -58,6 +59,8 @@ impl Traffic {
             records: records.collect(),
             sources: Vec::new(),
         };
+
+        sites::wait_until_all_are_used(scene, clients)?;
 
         // Long-lived connections are opened once new ones work, so that no late change of the setup ends them.
         for is_long_lived in [false, true] {
@@ -125,16 +128,18 @@ impl Traffic {
                 continue;
             }
             let interval = match cell.lifetime {
-                Lifetime::New => settings.interval(),
+                Lifetime::New => settings.interval() / cell.client.site_count(),
                 Lifetime::Pooled | Lifetime::Pinned => LONG_LIVED_INTERVAL,
             };
             let timeout = match cell.lifetime {
                 Lifetime::New | Lifetime::Pooled => settings.timeout,
                 Lifetime::Pinned => settings.timeout * PINNED_TIMEOUTS,
             };
+            let (target, port) = scene.target(cell)?;
             probes.push(Probe {
                 cell: index,
-                target: scene.target(cell)?,
+                target,
+                port,
                 protocol: cell.client.protocol,
                 path: cell.client.path().to_owned(),
                 lifetime: cell.lifetime,

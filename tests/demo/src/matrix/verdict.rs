@@ -85,6 +85,8 @@ fn judge_requests(
         Expectation::Ejects { .. } => {
             let length = timeline.end.duration_since(start).unwrap_or_default();
             let trials = 1 + length.as_secs() / TRIAL_PERIOD.as_secs();
+            // Each cluster at which the clients enter makes its own trials.
+            let trials = trials * u64::from(cell.client.site_count());
             let trials = usize::try_from(trials).unwrap_or(1);
             (counted.len() / 100).max(trials * FAILURES_PER_TRIAL)
         }
@@ -179,10 +181,11 @@ fn is_allowed(ending: Option<Ending>, failure: Option<&Failure>) -> bool {
     use Ending::{Error, ErrorOrSilence, PossibleError, PossibleSilence};
 
     match failure {
+        Some(Failure::EndOfFile) => false,
+        _ if ending == Some(Ending::PossibleErrorOrSilence) => true,
         None => matches!(ending, None | Some(PossibleError | PossibleSilence)),
         Some(Failure::Error(_)) => matches!(ending, Some(Error | ErrorOrSilence | PossibleError)),
         Some(Failure::Timeout) => matches!(ending, Some(ErrorOrSilence | PossibleSilence)),
-        Some(Failure::EndOfFile) => false,
     }
 }
 

@@ -1,10 +1,8 @@
 //! A client's connection in each protocol. No client ever repeats a request that may have reached a backend.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
-use domain::base::{Message, MessageBuilder, Name, Rtype};
-use domain::rdata::A;
 use h2::client::{ResponseFuture, SendRequest};
 use h2::{Reason, RecvStream, SendStream};
 use hyper::body::Bytes;
@@ -17,8 +15,9 @@ use tokio::net::{TcpStream, UdpSocket};
 use tokio::task::JoinSet;
 use tokio_rustls::TlsConnector;
 
-use super::{Failure, Probe, SERVER_NAME};
+use super::{Failure, Probe, SERVER_NAME, Target};
 use crate::matrix::clients::{Backend, Protocol};
+use crate::names;
 
 /// A TCP connection, with or without TLS.
 pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
@@ -56,8 +55,8 @@ pub(super) struct Head(String);
 impl Connection {
     pub(super) async fn open(probe: &Probe, tls: &TlsConnector) -> Result<Self, Failure> {
         Ok(match probe.protocol {
-            Protocol::Udp => Self::Udp(connect_udp(probe).await?),
-            Protocol::Dns => Self::Dns(connect_udp(probe).await?),
+            Protocol::Udp => Self::Udp(connect_udp(address_of(probe).await?).await?),
+            Protocol::Dns => Self::Dns(connect_udp(address_of(probe).await?).await?),
             Protocol::Tcp | Protocol::Tls => Self::Lines(connect(probe, tls).await?),
             Protocol::Http | Protocol::Https => Self::Http {
                 stream: connect(probe, tls).await?,
@@ -100,11 +99,10 @@ impl Connection {
     pub(super) async fn request(&mut self, probe: &Probe) -> Result<Backend, Failure> {
         match self {
             Self::Udp(socket) => backend_in(&exchange(socket, b"?").await?),
-            Self::Dns(socket) => {
-                let query = dns_query().map_err(failure)?;
-                let response = exchange(socket, &query).await?;
-                backend_in(&dns_address(&response).map_err(failure)?.octets())
-            }
+            Self::Dns(socket) => match resolve(socket, SERVER_NAME, true).await? {
+                IpAddr::V4(address) => backend_in(&address.octets()),
+                IpAddr::V6(address) => backend_in(&address.octets()),
+            },
             Self::Lines(stream) => {
                 stream.write_all(b"?\n").await?;
                 stream.flush().await?;
@@ -156,7 +154,7 @@ fn failure(error: impl Into<anyhow::Error>) -> Failure {
 }
 
 async fn connect(probe: &Probe, tls: &TlsConnector) -> Result<Buffered, Failure> {
-    let stream = TcpStream::connect(probe.target).await?;
+    let stream = TcpStream::connect(address_of(probe).await?).await?;
     stream.set_nodelay(true)?;
 
     if matches!(probe.protocol, Protocol::Tls | Protocol::Https) {
@@ -167,14 +165,29 @@ async fn connect(probe: &Probe, tls: &TlsConnector) -> Result<Buffered, Failure>
     }
 }
 
-async fn connect_udp(probe: &Probe) -> io::Result<UdpSocket> {
-    let any_address: IpAddr = if probe.target.is_ipv4() {
+async fn address_of(probe: &Probe) -> Result<SocketAddr, Failure> {
+    let address = match &probe.target {
+        Target::Address(address) => *address,
+        Target::Name {
+            name,
+            resolver,
+            is_ipv4,
+        } => {
+            let socket = connect_udp(SocketAddr::new(*resolver, 53)).await?;
+            resolve(&socket, name, *is_ipv4).await?
+        }
+    };
+    Ok(SocketAddr::new(address, probe.port))
+}
+
+async fn connect_udp(target: SocketAddr) -> io::Result<UdpSocket> {
+    let any_address: IpAddr = if target.is_ipv4() {
         Ipv4Addr::UNSPECIFIED.into()
     } else {
         Ipv6Addr::UNSPECIFIED.into()
     };
     let socket = UdpSocket::bind((any_address, 0)).await?;
-    socket.connect(probe.target).await?;
+    socket.connect(target).await?;
     Ok(socket)
 }
 
@@ -185,18 +198,14 @@ async fn exchange(socket: &UdpSocket, request: &[u8]) -> io::Result<Vec<u8>> {
     Ok(response)
 }
 
-fn dns_query() -> anyhow::Result<Vec<u8>> {
-    let mut query = MessageBuilder::new_vec().question();
-    query.push((Name::vec_from_str(SERVER_NAME)?, Rtype::A))?;
-    Ok(query.finish())
-}
+/// Returns the first address of a name.
+async fn resolve(server: &UdpSocket, name: &str, is_ipv4: bool) -> Result<IpAddr, Failure> {
+    let query = names::query(name, is_ipv4).map_err(failure)?;
+    let response = exchange(server, &query).await?;
 
-fn dns_address(response: &[u8]) -> anyhow::Result<Ipv4Addr> {
-    let response = Message::from_octets(response)?;
-    match response.answer()?.limit_to::<A>().next() {
-        Some(record) => Ok(record?.data().addr()),
-        None => anyhow::bail!("DNS {}", response.header().rcode()),
-    }
+    let addresses = names::addresses_in(&response, &query).map_err(failure)?;
+    let first = addresses.first().copied();
+    first.ok_or_else(|| Failure::Error(format!("{name} has no address")))
 }
 
 /// Sends a request without a body, and reads the head of the response. Each of `headers` ends with CRLF.
