@@ -148,6 +148,21 @@ impl Routing {
             .collect()
     }
 
+    /// Returns the host names of the routes of a Gateway, including wildcards such as `*.example.com`.
+    pub(crate) fn hostnames(&self, of_gateway: &NamespacedName) -> BTreeSet<&String> {
+        let mut all_hostnames = BTreeSet::new();
+        for parent in self.routes.values().flat_map(|route| &route.parents) {
+            if let RouteParent::Listener {
+                gateway, hostnames, ..
+            } = parent
+                && gateway == of_gateway
+            {
+                all_hostnames.extend(hostnames);
+            }
+        }
+        all_hostnames
+    }
+
     /// Updates the in-memory copy of a Gateway, route or certificate after its store record has
     /// changed. A `value` of `None` means that the record was deleted.
     pub(crate) fn apply(

@@ -77,27 +77,19 @@ impl Mesh {
             name.namespace == called.service.namespace
                 && gateway.service == called.service.name.as_str()
         });
-        let (owner, routes) = match (gateway, sender) {
+        let (owner, entries) = match (gateway, sender) {
             (Some((name, _)), _) => (
                 format!("Gateway {name}"),
-                gateway_routes(&tables, name, called, request),
+                self.gateway_entries(&tables, name, called, request),
             ),
             (None, Sender::Pod(pod)) => match tables.of_service(called, Some(&pod.namespace)) {
-                Some(routes) => (format!("service {}", called.service), vec![routes]),
+                Some(routes) => (
+                    format!("service {}", called.service),
+                    matching_entries(&[routes], request),
+                ),
                 None => return Vec::new(),
             },
             (None, Sender::Node) => return Vec::new(),
-        };
-
-        // If the user traces a specific HTTP request, take the rule that it matches in each routing
-        // table, assuming that it has no headers. Otherwise take all rules, because any of them may
-        // apply.
-        let entries: Vec<_> = match request {
-            Some(request) => routes
-                .iter()
-                .filter_map(|routes| routes.find(request, |_| None))
-                .collect(),
-            None => routes.iter().flat_map(|routes| routes.entries()).collect(),
         };
 
         let gateway_pod = gateway.and_then(|(name, _)| Gateway::pod(name, &self.local.node));
@@ -139,6 +131,28 @@ impl Mesh {
             .collect()
     }
 
+    /// Returns the rules of a Gateway that apply. A request without a host stands for one to any of its hosts.
+    fn gateway_entries<'a>(
+        &self,
+        tables: &'a RouteTables,
+        gateway: &NamespacedName,
+        called: &BackendPort,
+        request: Option<&RoutedRequest<'_>>,
+    ) -> Vec<&'a RouteEntry> {
+        let entries_for = |request: Option<&RoutedRequest<'_>>| {
+            matching_entries(&gateway_routes(tables, gateway, called, request), request)
+        };
+        let mut entries = entries_for(request);
+
+        if let Some(request) = request.filter(|request| request.host.is_empty()) {
+            for hostname in self.records.routing.hostnames(gateway) {
+                let host = &hostname.replacen('*', "any", 1);
+                entries.extend(entries_for(Some(&RoutedRequest { host, ..*request })));
+            }
+        }
+        entries
+    }
+
     /// Returns the service port that a traced connection goes to. Returns `None` if the destination
     /// is not a service port, or if the cluster has neither routes nor Gateways.
     fn called_port(&self, question: &Question) -> Option<BackendPort> {
@@ -175,6 +189,20 @@ impl Mesh {
             port,
             is_udp: question.protocol == UDP,
         })
+    }
+}
+
+/// Returns the rule that an HTTP request without headers matches in each table. Without a request, any rule may apply.
+fn matching_entries<'a>(
+    tables: &[&'a RouteTable],
+    request: Option<&RoutedRequest<'_>>,
+) -> Vec<&'a RouteEntry> {
+    match request {
+        Some(request) => tables
+            .iter()
+            .filter_map(|routes| routes.find(request, |_| None))
+            .collect(),
+        None => tables.iter().flat_map(|routes| routes.entries()).collect(),
     }
 }
 
