@@ -75,7 +75,12 @@ pub(crate) enum DialError {
 
 impl Network for KernelNetwork {
     fn connect(&self, ends: Intercepted, origin: Origin) -> BoxFuture<'_, io::Result<Transport>> {
-        Box::pin(async move { transport::tcp(sockets::connect(ends, origin).await?) })
+        Box::pin(async move {
+            transport::tcp(
+                sockets::connect(ends, origin).await?,
+                transport::Remote::Server,
+            )
+        })
     }
 }
 

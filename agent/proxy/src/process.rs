@@ -748,7 +748,9 @@ async fn serve_dns(
     client: TcpStream,
     server: Option<TcpStream>,
 ) {
-    let opened = std::cell::Cell::new(server.and_then(|stream| transport::tcp(stream).ok()));
+    let opened = std::cell::Cell::new(
+        server.and_then(|stream| transport::tcp(stream, transport::Remote::Server).ok()),
+    );
     let connect = async || Ok(connection.connect_server(opened.take()).await?);
 
     dns::tcp::serve(

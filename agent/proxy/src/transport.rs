@@ -2,7 +2,7 @@
 //!
 //! A transport ends with a reset unless it was shut down first. So a connection that is cut never
 //! looks like a clean end of file, whether a task is dropped, a deadline passes or the process is
-//! killed.
+//! killed. A connection to a server also ends with a reset unless the server has closed its side too.
 
 mod activity;
 #[cfg(any(test, fuzzing))]
@@ -55,15 +55,50 @@ pub(crate) enum PeerState {
     Reset,
 }
 
-struct Tcp(TcpStream);
+/// What is at the other end of a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Remote {
+    Client,
+    Server,
+}
+
+struct Tcp {
+    stream: TcpStream,
+    remote: Remote,
+    is_shut_down: bool,
+}
 
 /// Wraps a TCP connection.
 ///
 /// # Errors
 /// If the kernel refuses the socket option that turns a close into a reset.
-pub(crate) fn tcp(stream: TcpStream) -> io::Result<Transport> {
+pub(crate) fn tcp(stream: TcpStream, remote: Remote) -> io::Result<Transport> {
     reset_on_close(&stream)?;
-    Ok(Box::new(Tcp(stream)))
+    Ok(Box::new(Tcp {
+        stream,
+        remote,
+        is_shut_down: false,
+    }))
+}
+
+impl Tcp {
+    /// Turns off the reset, so that the kernel delivers the rest after the socket is closed.
+    fn deliver_after_close(&self) -> io::Result<()> {
+        SockRef::from(&self.stream).set_linger(None)
+    }
+}
+
+impl Drop for Tcp {
+    fn drop(&mut self) {
+        // The kernel retransmits for a closed socket for minutes, and nothing can stop it. If the
+        // server is a deleted pod, a request would reach the next pod with that address.
+        if self.remote == Remote::Server
+            && self.is_shut_down
+            && self.peer_state() == PeerState::Closed
+        {
+            let _ = self.deliver_after_close();
+        }
+    }
 }
 
 /// Wraps a connection whose TLS handshake is complete.
@@ -77,11 +112,11 @@ impl Stream for Tcp {
         // timer but keeps the probe interval. An error is ignored, because the next regular probe
         // also detects a dead peer.
         let keepalive = TcpKeepalive::new().with_time(Duration::from_secs(1));
-        let _ = SockRef::from(&self.0).set_tcp_keepalive(&keepalive);
+        let _ = SockRef::from(&self.stream).set_tcp_keepalive(&keepalive);
     }
 
     fn peer_state(&self) -> PeerState {
-        let mut watched = [PollFd::new(&self.0, PollFlags::RDHUP)];
+        let mut watched = [PollFd::new(&self.stream, PollFlags::RDHUP)];
         // If `poll` fails, the connection is reported as open, and the caller checks again later.
         let _ = poll(&mut watched, Some(&Timespec::default()));
 
@@ -96,7 +131,7 @@ impl Stream for Tcp {
     }
 
     fn poll_readable(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.0.poll_read_ready(context)
+        self.stream.poll_read_ready(context)
     }
 }
 
@@ -112,7 +147,7 @@ impl AsyncRead for Tcp {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_read(context, buffer)
+        Pin::new(&mut self.stream).poll_read(context, buffer)
     }
 }
 
@@ -122,7 +157,7 @@ impl AsyncWrite for Tcp {
         context: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write(context, bytes)
+        Pin::new(&mut self.stream).poll_write(context, bytes)
     }
 
     fn poll_write_vectored(
@@ -130,7 +165,7 @@ impl AsyncWrite for Tcp {
         context: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.0).poll_write_vectored(context, parts)
+        Pin::new(&mut self.stream).poll_write_vectored(context, parts)
     }
 
     fn is_write_vectored(&self) -> bool {
@@ -138,12 +173,52 @@ impl AsyncWrite for Tcp {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.0).poll_flush(context)
+        Pin::new(&mut self.stream).poll_flush(context)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        // All data has been written, so turn off reset-on-close to let the kernel deliver the rest.
-        SockRef::from(&self.0).set_linger(None)?;
-        Pin::new(&mut self.0).poll_shutdown(context)
+        self.is_shut_down = true;
+        if self.remote == Remote::Client {
+            self.deliver_after_close()?;
+        }
+        Pin::new(&mut self.stream).poll_shutdown(context)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_closed_socket_keeps_sending_only_to_a_client_or_a_server_that_has_finished() {
+        let cases = [
+            (Remote::Client, false, true),
+            (Remote::Server, true, true),
+            (Remote::Server, false, false),
+        ];
+
+        for (remote, has_remote_finished, keeps_sending) in cases {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let stream = TcpStream::connect(listener.local_addr().unwrap())
+                .await
+                .unwrap();
+            let (mut other_end, _) = listener.accept().await.unwrap();
+            let same_socket = SockRef::from(&stream).try_clone().unwrap();
+            let mut transport = tcp(stream, remote).unwrap();
+
+            if has_remote_finished {
+                other_end.shutdown().await.unwrap();
+                assert_eq!(transport.read(&mut [0]).await.unwrap(), 0);
+            }
+            transport.write_all(b"secret").await.unwrap();
+            transport.shutdown().await.unwrap();
+            drop(transport);
+
+            let linger = same_socket.linger().unwrap();
+            assert_eq!(linger.is_none(), keeps_sending, "{remote:?}");
+        }
     }
 }

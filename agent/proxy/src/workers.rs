@@ -195,7 +195,7 @@ impl Workers {
 }
 
 fn adopt(stream: std::net::TcpStream) -> io::Result<Transport> {
-    TcpStream::from_std(stream).and_then(transport::tcp)
+    transport::tcp(TcpStream::from_std(stream)?, transport::Remote::Client)
 }
 
 fn mode_of(
