@@ -22,6 +22,7 @@ mod status;
 pub(crate) mod withdrawal;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -46,6 +47,10 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often the addresses of advertised interfaces are read.
 const INTERFACE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How long a node with a new datapath leaves open connections to other nodes. It uses the backends on
+/// another node only once that node has answered its probes, and would take such connections for its own.
+const WARM_UP: Duration = Duration::from_secs(10);
 
 /// What the sessions with all routers share.
 struct Shared {
@@ -125,8 +130,15 @@ impl Speaker {
         }
         let mut sweeps = interval_at(Instant::now() + SWEEP_INTERVAL, SWEEP_INTERVAL);
 
+        let mut warm_up = pin!(sleep(WARM_UP));
+        let mut is_warming_up = self.restart == Restart::Datapath;
+
         loop {
             let mut plan = self.plan.borrow_and_update().clone().unwrap_or_default();
+            if is_warming_up {
+                plan.hold_back_movable_routes();
+            }
+
             let interfaces = plan.advertised_interfaces();
             let has_interfaces = !interfaces.is_empty();
 
@@ -143,6 +155,7 @@ impl Speaker {
 
             tokio::select! {
                 () = sleep(INTERFACE_INTERVAL), if has_interfaces => {}
+                () = &mut warm_up, if is_warming_up => is_warming_up = false,
                 Ok(()) = self.plan.changed() => {}
                 Some(ended) = self.tasks.join_next() => {
                     let id = task_output(ended).await;

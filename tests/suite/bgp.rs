@@ -225,6 +225,15 @@ impl BgpScene {
         self.mesh.a.restart_agent(index).unwrap();
         self.expect_sessions_of(NODES[index]);
     }
+
+    /// Waits until all nodes have warmed up, and the router uses all of them.
+    #[track_caller]
+    fn expect_steady_routes(&self) {
+        for node in NODES {
+            self.expect(&format!("bgp routes a/{node}"), "service shop/site normal");
+        }
+        self.expect_routes_to(&NODES);
+    }
 }
 
 #[test]
@@ -244,7 +253,7 @@ fn a_router_keeps_the_routes_while_an_agent_restarts() {
         return;
     };
 
-    scene.expect_routes_to(&NODES);
+    scene.expect_steady_routes();
     let second_node = [scene.host("a2").address().unwrap()];
     scene
         .fixture
@@ -294,7 +303,7 @@ mod full {
     impl BgpScene {
         /// Restarts each agent with each signal, and then once more without a store.
         fn check_restarts(&mut self) {
-            self.expect_routes_to(&NODES);
+            self.expect_steady_routes();
             self.expect_sessions();
             let earlier_changes = self.fixture.route_changes();
             let open = OpenConnection::open_many(&self.host("b1"), targets(), OPEN_CONNECTIONS);

@@ -16,6 +16,8 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct BgpPlan {
     pub sessions: BTreeMap<PeerId, PlannedSession>,
+    /// The addresses whose connections survive when a router moves them to another node.
+    pub movable: BTreeSet<IpPrefix>,
     /// Sentences that explain why configured sessions are missing.
     pub problems: Vec<String>,
 }
@@ -25,6 +27,17 @@ impl BgpPlan {
         self.sessions
             .values()
             .any(|session| session.bfd_interval.is_some())
+    }
+
+    /// Leaves the movable addresses to other nodes, if there are any.
+    pub fn hold_back_movable_routes(&mut self) {
+        for session in self.sessions.values_mut() {
+            for (prefix, route) in Arc::make_mut(&mut session.routes) {
+                if self.movable.contains(prefix) {
+                    route.preference = route.preference.min(Preference::Fallback);
+                }
+            }
+        }
     }
 
     /// Returns the names of the interfaces whose addresses any session announces.

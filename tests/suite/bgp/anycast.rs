@@ -162,6 +162,10 @@ impl Scene<Anycast> {
     /// Waits until all nodes are in the routes, and use the backends of both clusters.
     #[track_caller]
     fn expect_steady_state(&self) {
+        for node in ALL_NODES {
+            let cluster = &node[..1];
+            self.expect(&format!("bgp routes {cluster}/{node}"), " normal");
+        }
         self.expect_entry_nodes(&ALL_NODES);
         self.expect_exit("status", 0, "");
     }

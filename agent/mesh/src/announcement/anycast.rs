@@ -39,7 +39,7 @@ pub(crate) struct ServiceHealth {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct AddressHealth {
     reach: Reach,
-    can_move: bool,
+    pub(crate) can_move: bool,
     weight: Option<u32>,
 }
 

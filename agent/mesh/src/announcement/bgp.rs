@@ -115,7 +115,10 @@ impl BgpConfig {
         let node_override = self.node_overrides.get(&speaker.name.node);
         let no_override = BgpInstanceOverride::default();
 
-        let mut plan = BgpPlan::default();
+        let mut plan = BgpPlan {
+            movable: speaker.movable_addresses(),
+            ..BgpPlan::default()
+        };
 
         for instance in self.instances_of(speaker.labels) {
             let overrides = node_override
@@ -348,6 +351,14 @@ impl Speaker<'_> {
             }
         }
         routes
+    }
+
+    fn movable_addresses(&self) -> BTreeSet<IpPrefix> {
+        let addresses = self.served_addresses().into_iter();
+        addresses
+            .filter(|(_, served)| served.health.can_move)
+            .map(|(address, _)| IpPrefix::host(address))
+            .collect()
     }
 
     /// Combines the services of each address. It gets the worst of their preferences.

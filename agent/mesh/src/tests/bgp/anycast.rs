@@ -50,6 +50,27 @@ fn route_with(records: Vec<Record>, lost_nodes: &[(&str, &str)]) -> Option<landb
 }
 
 #[test]
+fn a_node_that_warms_up_holds_back_only_routes_whose_connections_can_move() {
+    let mut with_snat = movable_service(&[IN_A]);
+    use_snat(&mut with_snat);
+
+    for (service, expected) in [
+        (movable_service(&[IN_A]), Preference::Fallback),
+        (with_snat, Preference::Normal),
+    ] {
+        let (key, _) = super::service("public", TrafficPolicy::Cluster, None);
+        let mut plan = plan(configuration().into_iter().chain([(key, service.encode())]));
+
+        plan.hold_back_movable_routes();
+
+        let (_, session) = plan.sessions.pop_first().unwrap();
+        let preference_of = |prefix: &str| session.routes[&prefix.parse().unwrap()].preference;
+        assert_eq!(preference_of(SERVICE), expected);
+        assert_eq!(preference_of(POD_CIDR), Preference::Normal);
+    }
+}
+
+#[test]
 fn a_route_says_where_the_connections_go() {
     use Preference::{Forwarding, Normal, Unhealthy};
 
