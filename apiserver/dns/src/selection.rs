@@ -15,6 +15,8 @@ use crate::{Claims, MeshView};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PeerCondition {
     Reachable,
+    /// Most nodes of this cluster lose packets on the way to it.
+    Lossy,
     /// Its nodes respond, but its records are outdated.
     Stale,
     Unreachable,
@@ -24,6 +26,7 @@ pub enum PeerCondition {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Standing {
     Healthy,
+    Lossy,
     Forwarding,
     Stale,
     WeightZero,
@@ -59,6 +62,7 @@ impl Standing {
     pub const fn name(self) -> &'static str {
         match self {
             Self::Healthy => "healthy",
+            Self::Lossy => "lossy",
             Self::Forwarding => "only forwards",
             Self::Stale => "stale",
             Self::WeightZero => "weight 0",
@@ -112,6 +116,12 @@ pub(crate) fn select(
                 .all(|(name, served)| name != peer || served.has_backends)
         });
 
+    // If the paths to all peers are lossy, the cause may be this cluster's own uplink.
+    let has_good_uplink = mesh
+        .peers
+        .values()
+        .any(|condition| *condition == PeerCondition::Reachable);
+
     let mut candidates = Vec::new();
     for (cluster, served) in clusters {
         let drain_shares = served
@@ -136,7 +146,8 @@ pub(crate) fn select(
         let by_condition = match mesh.peers.get(&cluster) {
             Some(PeerCondition::Stale) => Standing::Stale,
             Some(PeerCondition::Unreachable) => Standing::Unreachable,
-            Some(PeerCondition::Reachable) | None => Standing::Healthy,
+            Some(PeerCondition::Lossy) if has_good_uplink => Standing::Lossy,
+            Some(PeerCondition::Reachable | PeerCondition::Lossy) | None => Standing::Healthy,
         };
         let by_operator = if drain_share == 0 {
             Standing::Drained

@@ -115,11 +115,7 @@ impl Follower {
         let mesh = MeshView {
             cluster: &self.cluster,
             services: &services,
-            peers: self.peer_conditions(
-                feeds,
-                &unreachable,
-                !reports.is_empty() && self.members.has_leader(),
-            ),
+            peers: self.peer_conditions(feeds, &reports, &unreachable),
             names_of_peers: by_name(&feeds.peer_names, DnsNames::copies().as_str()),
             traffic: &traffic,
             now_millis,
@@ -170,9 +166,10 @@ impl Follower {
     fn peer_conditions(
         &self,
         feeds: &Feeds,
+        reports: &BTreeMap<ObjectName, NodeReport>,
         unreachable: &UnreachableNodes<'_>,
-        has_current_reports: bool,
     ) -> BTreeMap<ClusterName, PeerCondition> {
+        let has_current_reports = !reports.is_empty() && self.members.has_leader();
         let stale_peers: BTreeMap<ClusterName, _> =
             by_name(&feeds.stale_peers, StalePeer::prefix().as_str());
         let states = latest(&self.peer_states);
@@ -189,10 +186,17 @@ impl Follower {
                 has_outage
             };
 
+            let lossy_reports = reports
+                .values()
+                .filter(|report| report.lossy_clusters.contains(peer));
+            let is_lossy = has_current_reports && lossy_reports.count() * 2 > reports.len();
+
             let condition = if is_unreachable {
                 PeerCondition::Unreachable
             } else if stale_peers.contains_key(peer) {
                 PeerCondition::Stale
+            } else if is_lossy {
+                PeerCondition::Lossy
             } else {
                 PeerCondition::Reachable
             };

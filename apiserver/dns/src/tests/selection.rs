@@ -83,6 +83,7 @@ impl Mesh {
             "foreign" => served.unwrap().namespace = parse("other"),
             "without" => drop(self.served.remove(cluster)),
             "stale" => drop(self.peers.insert(name, PeerCondition::Stale)),
+            "lossy" => drop(self.peers.insert(name, PeerCondition::Lossy)),
             "cut" => drop(self.peers.insert(name, PeerCondition::Unreachable)),
             "disconnect" => drop(self.peers.remove(&name)),
             _ => panic!("unknown change {verb}"),
@@ -99,7 +100,7 @@ impl Mesh {
         let cluster = parse("a");
         let claims = Claims {
             record: records.remove(&cluster).unwrap_or_default(),
-            problems: Vec::new(),
+            ..Claims::default()
         };
         let view = MeshView {
             cluster: &cluster,
@@ -130,6 +131,8 @@ fn health_drains_weights_and_the_order_decide_the_shares() {
         ("order b a, drain b=300", "a 700, b 300"),
         ("order b a, capacity b=710", "a 290, b 710"),
         ("order b, stale b", "a 500, c 500"),
+        ("order b, lossy b", "a 500, c 500"),
+        ("lossy b c", "a 333, b 333, c 333"),
         ("order b a, without a", "b 1000"),
         ("weight a=90 b=10, order c", "a 900, b 100"),
         ("weight a=90 b=10, cut b, down a", "c 1000"),

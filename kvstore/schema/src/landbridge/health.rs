@@ -38,6 +38,9 @@ pub struct NodeReport {
     /// the paths to these clusters.
     #[serde(skip_serializing_if = "is_default")]
     pub silent_clusters: BTreeSet<ClusterName>,
+    /// The other clusters in which the path to every reachable node is lossy. Only a summary has this list.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lossy_clusters: BTreeSet<ClusterName>,
     #[serde(flatten)]
     pub datapath: DatapathReport,
     #[serde(flatten)]
@@ -666,6 +669,12 @@ impl NodeReport {
 
         let mut unreachable_nodes = Vec::new();
         for (cluster, paths) in &self.paths {
+            let reachable = paths.values().filter(|path| path.reachable);
+            let faults: BTreeSet<_> = reachable.map(|path| path.fault).collect();
+            if cluster != own_cluster && faults == [Some(PathFault::Lossy)].into() {
+                summary.lossy_clusters.insert(cluster.clone());
+            }
+
             let unreachable = paths.iter().filter(|(_, path)| !path.reachable);
             if unreachable.clone().next().is_none() {
                 continue;
