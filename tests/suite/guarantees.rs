@@ -7,7 +7,7 @@ use landbridge_lab::Programs;
 use landbridge_lab::requirement::{Requirement, met};
 
 /// Each fault runs with one client for each mechanism that has to handle it.
-const SELECTION: [(Fault, &[&str]); 3] = [
+const SELECTION: [(Fault, &[&str]); 4] = [
     (
         Fault::CrashedBackend,
         &[
@@ -29,6 +29,7 @@ const SELECTION: [(Fault, &[&str]); 3] = [
         ],
     ),
     (Fault::ReusedAddress, &["tcp", "udp", "dsr"]),
+    (Fault::DeletedBackend, &["node-port", "dsr"]),
 ];
 
 #[test]

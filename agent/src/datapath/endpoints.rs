@@ -386,6 +386,11 @@ impl Endpoints {
         let pod = record.pod();
         let interface = self.netlink.existing(&name).await?;
 
+        // No fence keeps this node away from the new pod, and its agent may have missed the deletion.
+        if !self.interfaces.contains_key(attachment) {
+            datapath.forget_earlier_pod(&record.addresses(self.network()))?;
+        }
+
         // Attach the BPF programs before marking the endpoint as active, so that no packet passes
         // unchecked. They drop every packet until the endpoint is in the BPF maps.
         datapath.attach_endpoint(record)?;

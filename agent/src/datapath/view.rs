@@ -158,12 +158,24 @@ pub(crate) struct Names {
     pub(crate) real_addresses: BTreeMap<IpAddr, IpAddr>,
 }
 
-/// A socket that is connected to a backend of a service.
+/// A connection to a backend of a service.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ServiceConnection {
     /// IP protocol number.
     pub(crate) protocol: u8,
     pub(crate) translation: SocketTranslation,
+    pub(crate) client: ServiceClient,
+}
+
+/// How the client of a [`ServiceConnection`] reaches the backend.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum ServiceClient {
+    /// Its socket on this node is connected to the backend.
+    Socket,
+    /// The datapath translates the packets of a pod.
+    PodPackets,
+    /// The datapath translates the packets of an external client.
+    ExternalPackets,
 }
 
 /// The address at which clients reach a service, or the reason why it has no such address.
@@ -616,7 +628,13 @@ impl NodeState<'_> {
         };
         let is_tracked = self.mesh.is_tracked();
 
-        let is_stale = |connection| self.is_stale(connection, &events, &is_tracked);
+        // A forwarded connection may work although the probes fail, so only a deletion ends it.
+        let no_events = BackendEvents::default();
+        let is_stale = |connection: &ServiceConnection| {
+            let is_socket = connection.client == ServiceClient::Socket;
+            let events = if is_socket { &events } else { &no_events };
+            self.is_stale(connection, events, &is_tracked)
+        };
         connections.iter().map(is_stale).collect()
     }
 
@@ -636,7 +654,10 @@ impl NodeState<'_> {
             address,
             port,
             protocol: connection.protocol,
-            scope: ServiceKey::INTERNAL,
+            scope: match connection.client {
+                ServiceClient::Socket | ServiceClient::PodPackets => ServiceKey::INTERNAL,
+                ServiceClient::ExternalPackets => ServiceKey::EXTERNAL,
+            },
         };
 
         self.datapath

@@ -541,6 +541,14 @@ impl DatapathWriter {
             .map(|text| Problem::new(&checks::NODE_OBJECTS, text))
     }
 
+    /// Ends the service connections that this node still forwards to an earlier pod with these addresses.
+    pub(crate) fn forget_earlier_pod(&self, addresses: &[IpAddr]) -> Result<(), DatapathError> {
+        let addresses: Vec<_> = addresses.iter().copied().map(Address::from).collect();
+        Ok(block_in_place(|| {
+            self.live_maps().forget_backend(&addresses)
+        })?)
+    }
+
     /// Attaches the BPF programs to a pod's host interface, and applies the pod's egress rate
     /// limit.
     pub(crate) fn attach_endpoint(&mut self, record: &EndpointRecord) -> Result<(), DatapathError> {

@@ -7,6 +7,9 @@
 //! ```
 //!
 //! Each check covers all sockets, so a restarted agent also catches up on changes that it missed.
+//!
+//! A connection whose packets the datapath translates has no such socket. It loses its NAT entry when
+//! its backend is deleted, so that the client's retransmissions do not reach the next pod with that address.
 
 mod diagnosis;
 mod drained;
@@ -21,7 +24,7 @@ use std::thread;
 use std::time::Duration;
 
 use landbridge_agent_mesh::EjectionKey;
-use landbridge_bpf_loader::{ConnectedSockets, ConnectionEnds};
+use landbridge_bpf_loader::{ConnectedSockets, ConnectionEnds, PacketTranslation};
 use landbridge_bpf_maps::{Address, BackendKey, SocketTranslation};
 use landbridge_daemon::chain;
 use tokio::sync::watch;
@@ -33,7 +36,7 @@ pub(crate) use self::drained::DrainedSockets;
 pub(crate) use self::listening::{Listening, listening};
 
 use self::diagnosis::{Diagnosis, Socket, TCP, UDP};
-use crate::datapath::view::{NodeView, QueryError, ServiceConnection};
+use crate::datapath::view::{NodeView, QueryError, ServiceClient, ServiceConnection};
 use crate::host::network_namespace;
 
 /// The shortest pause between two checks for sockets with a stale backend.
@@ -90,11 +93,46 @@ impl SocketTerminator {
             if let Err(error) = self.check().await {
                 debug!(error = chain(&error), "sockets not checked");
             }
+            if let Err(error) = self.forget_deleted_backends().await {
+                warn!(error = format!("{error:#}"), "NAT entries not checked");
+            }
             sleep(PAUSE).await;
         }
         // The reconciler, which requests the checks, has ended. Wait forever, so that the agent
         // reports the reconciler's error and not the end of this task.
         pending().await
+    }
+
+    /// Deletes the NAT entries of TCP connections to deleted pods.
+    async fn forget_deleted_backends(&self) -> anyhow::Result<()> {
+        let connected = Arc::clone(&self.connected);
+        let translations = spawn_blocking(move || connected.packet_translations()).await??;
+        if translations.is_empty() {
+            return Ok(());
+        }
+
+        let connection = |packets: &PacketTranslation| ServiceConnection {
+            protocol: TCP,
+            translation: packets.translation,
+            client: if packets.is_external {
+                ServiceClient::ExternalPackets
+            } else {
+                ServiceClient::PodPackets
+            },
+        };
+        let connections = translations.iter().map(connection).collect();
+        let verdicts = self.view.stale_connections(connections).await?;
+
+        let stale: BTreeSet<_> = translations
+            .into_iter()
+            .zip(verdicts)
+            .filter_map(|(translation, is_stale)| is_stale.then_some(translation))
+            .collect();
+        if !stale.is_empty() {
+            let connected = Arc::clone(&self.connected);
+            spawn_blocking(move || connected.forget(&stale)).await??;
+        }
+        Ok(())
     }
 
     /// Returns whether the BPF maps show any socket with a stale backend, or cannot be read.
@@ -125,6 +163,7 @@ impl SocketTerminator {
             [TCP, UDP].map(|protocol| ServiceConnection {
                 protocol,
                 translation,
+                client: ServiceClient::Socket,
             })
         };
         let connections = translations.into_iter().flat_map(with_protocols).collect();
@@ -271,6 +310,7 @@ impl TranslatedSocket {
         ServiceConnection {
             protocol: self.socket.protocol,
             translation: self.translation,
+            client: ServiceClient::Socket,
         }
     }
 }

@@ -252,6 +252,16 @@ impl DatapathMaps {
         self.service_flows.borrow(&mut self.generation)
     }
 
+    /// Deletes the NAT entries that translate requests to a backend with one of these addresses.
+    ///
+    /// # Errors
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
+    pub fn forget_backend(&self, addresses: &[Address]) -> Result<(), MapError> {
+        self.service_flows.remove_matching(|key, entry| {
+            key.direction == ServiceFlowKey::TO_SERVICE && addresses.contains(&entry.address)
+        })
+    }
+
     /// The masqueraded connections. The BPF programs write to this map concurrently.
     pub fn masquerade(&mut self) -> TypedMap<'_, MasqueradeKey, MasqueradeEntry> {
         self.masquerade.borrow(&mut self.generation)

@@ -105,7 +105,7 @@ pub use pinned_memory::{memory_of_maps, pinned_memory};
 pub use prefilter::PrefilterMap;
 pub use proxy_maps::ProxyMaps;
 pub use services::{Services, UsedEntries};
-pub use sockets::{ConnectedSockets, ConnectionEnds, namespace_cookie};
+pub use sockets::{ConnectedSockets, ConnectionEnds, PacketTranslation, namespace_cookie};
 #[cfg(feature = "trial")]
 pub use trial::{Trial, TrialAction, TrialPacket, TrialResult};
 pub use typed_map::TypedMap;

@@ -17,6 +17,7 @@ use rustix::net::{AddressFamily, SocketType};
 use crate::datapath_maps::take;
 use crate::error::{DatapathError, MapError};
 use crate::map_specs::{CONNECTED, SERVICE_FLOWS, SOCKET_SERVICE};
+use crate::typed_map::remove_matching;
 use crate::{batch, growth};
 
 /// Cookie of the calling thread's network namespace, a number that the kernel never reuses.
@@ -103,6 +104,32 @@ pub struct ConnectedSockets {
     service_flows: MapData,
 }
 
+/// A service and its backend, to which the datapath translates the packets of TCP connections.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PacketTranslation {
+    pub translation: SocketTranslation,
+    /// Whether the clients are outside of the node's pods.
+    pub is_external: bool,
+}
+
+impl PacketTranslation {
+    /// Returns `None` unless the NAT entry is for the requests of a TCP connection.
+    fn of(key: &ServiceFlowKey, entry: &ServiceFlow) -> Option<Self> {
+        let is_tcp = i32::from(key.protocol) == libc::IPPROTO_TCP;
+        let is_request = key.direction == ServiceFlowKey::TO_SERVICE;
+
+        (is_tcp && is_request).then_some(Self {
+            translation: SocketTranslation {
+                service: key.server,
+                service_port: key.server_port,
+                backend: entry.address,
+                backend_port: entry.port,
+            },
+            is_external: key.endpoint_tag == 0,
+        })
+    }
+}
+
 /// The address and port of a connection's client and then of its server, as the client sees them.
 pub type ConnectionEnds = [(Address, [u8; 2]); 2];
 
@@ -142,6 +169,31 @@ impl ConnectedSockets {
         )
         .map_err(|source| MapError::reading(SERVICE_FLOWS)(source.into()))?;
         Ok(backends)
+    }
+
+    /// Returns the translations of all TCP connections that have a NAT entry, including closed ones.
+    ///
+    /// # Errors
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
+    pub fn packet_translations(&self) -> Result<BTreeSet<PacketTranslation>, MapError> {
+        let mut translations = BTreeSet::new();
+        batch::read(self.service_flows.fd().as_fd(), |key, entry| {
+            translations.extend(PacketTranslation::of(&key, &entry));
+        })
+        .map_err(|source| MapError::reading(SERVICE_FLOWS)(source.into()))?;
+        Ok(translations)
+    }
+
+    /// Deletes the NAT entries with these translations. The next packet of such a connection goes to a
+    /// current backend of the service, which resets it.
+    ///
+    /// # Errors
+    /// [`MapError::Kernel`] if the kernel refuses to read the map.
+    pub fn forget(&self, translations: &BTreeSet<PacketTranslation>) -> Result<(), MapError> {
+        remove_matching(SERVICE_FLOWS, &self.service_flows, |key, entry| {
+            PacketTranslation::of(key, entry)
+                .is_some_and(|translation| translations.contains(&translation))
+        })
     }
 
     /// Returns the pairs of service and backend that any socket of the node is connected to.

@@ -131,18 +131,7 @@ where
     }
 
     fn remove_all(&mut self, keys: &[K]) -> Result<(), (usize, MapError)> {
-        let mut processed_count = 0;
-        while let Err(PartialBatch { written, source }) =
-            batch::delete(self.map.map().fd().as_fd(), &keys[processed_count..])
-        {
-            processed_count += written;
-            if source.raw_os_error() != Some(libc::ENOENT) {
-                return Err((processed_count, MapError::reading(self.name)(source.into())));
-            }
-            // The batch stopped at a key that does not exist, so continue after that key.
-            processed_count += 1;
-        }
-        Ok(())
+        remove_keys(self.name, self.map.map(), keys)
     }
 
     fn get(&self, key: &K) -> Result<Option<V>, MapError> {
@@ -160,6 +149,52 @@ where
         .map_err(|source| MapError::reading(self.name)(source.into()))?;
         Ok(entries.into_iter().collect())
     }
+}
+
+impl<K: Pod + Default, V: Pod + Default> KernelMap<K, V> {
+    pub(crate) fn remove_matching(
+        &self,
+        is_match: impl Fn(&K, &V) -> bool,
+    ) -> Result<(), MapError> {
+        remove_matching(self.name, self.map.map(), is_match)
+    }
+}
+
+/// Removes the keys that exist. An error comes with the number of keys that were processed before it.
+fn remove_keys<K: Pod>(
+    name: &'static str,
+    map: &MapData,
+    keys: &[K],
+) -> Result<(), (usize, MapError)> {
+    let mut processed_count = 0;
+    while let Err(PartialBatch { written, source }) =
+        batch::delete(map.fd().as_fd(), &keys[processed_count..])
+    {
+        processed_count += written;
+        if source.raw_os_error() != Some(libc::ENOENT) {
+            return Err((processed_count, MapError::reading(name)(source.into())));
+        }
+        // The batch stopped at a key that does not exist, so continue after that key.
+        processed_count += 1;
+    }
+    Ok(())
+}
+
+/// Reads a whole map that the BPF programs write, and removes the entries that match.
+pub(crate) fn remove_matching<K: Pod + Default, V: Pod + Default>(
+    name: &'static str,
+    map: &MapData,
+    is_match: impl Fn(&K, &V) -> bool,
+) -> Result<(), MapError> {
+    let mut keys = Vec::new();
+    batch::read(map.fd().as_fd(), |key, value| {
+        if is_match(&key, &value) {
+            keys.push(key);
+        }
+    })
+    .map_err(|source| MapError::reading(name)(source.into()))?;
+
+    remove_keys(name, map, &keys).map_err(|(_, error)| error)
 }
 
 impl<K: Pod + Ord + Default, V: Pod + Default> TypedMap<'_, K, V> {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::Reconciler;
-use crate::datapath::view::Query;
+use crate::datapath::view::{Query, ServiceClient, ServiceConnection};
 
 /// How long changed policies and new pods wait for their records while the store sends none.
 const POLICY_TIMEOUT: Duration = Duration::from_secs(15);
@@ -43,6 +43,8 @@ pub(super) struct RecordWaits {
     queries: Vec<WaitingQuery>,
     /// The records after whose arrival the sockets have to be checked again.
     socket_check: Option<RecordSelection>,
+    /// The same for the connections whose packets the datapath translates.
+    packet_check: Option<RecordSelection>,
     /// When flows will have regained their whole burst of look-ups.
     flow_burst_refilled_at: Instant,
     next_expiry: Instant,
@@ -63,6 +65,7 @@ impl RecordWaits {
             first_pass: None,
             queries: Vec::new(),
             socket_check: None,
+            packet_check: None,
             flow_burst_refilled_at: now,
             next_expiry: now + EXPIRY_INTERVAL,
             was_selective: false,
@@ -146,10 +149,18 @@ impl Reconciler {
         let timeout = match &query {
             Query::Names { .. } => self.look_up_flows(&records, now).then_some(FLOW_TIMEOUT),
             // Connections to lost nodes have to be closed without delay.
-            Query::StaleConnections { .. } => {
+            Query::StaleConnections { connections, .. } => {
                 self.mesh.look_up(&records);
                 let is_complete = self.mesh.has_looked_up(&records);
-                self.record_waits.socket_check = (!is_complete).then(|| records.clone());
+
+                let is_socket =
+                    |connection: &ServiceConnection| connection.client == ServiceClient::Socket;
+                let check = if connections.iter().all(is_socket) {
+                    &mut self.record_waits.socket_check
+                } else {
+                    &mut self.record_waits.packet_check
+                };
+                *check = (!is_complete).then(|| records.clone());
                 None
             }
             _ => {
@@ -255,12 +266,9 @@ impl Reconciler {
         }
 
         let has_arrived = |records: &mut RecordSelection| self.mesh.has_looked_up(records);
-        if self
-            .record_waits
-            .socket_check
-            .take_if(has_arrived)
-            .is_some()
-        {
+        let for_sockets = self.record_waits.socket_check.take_if(has_arrived);
+        let for_packets = self.record_waits.packet_check.take_if(has_arrived);
+        if for_sockets.is_some() || for_packets.is_some() {
             self.are_sockets_stale = true;
             self.is_dirty = true;
         }

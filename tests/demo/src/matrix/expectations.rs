@@ -382,13 +382,6 @@ fn of_pinned_connections(fault: Fault, client: Client) -> Expectation {
     };
 
     match fault {
-        Fault::DeletedBackend
-        | Fault::DeletedBackendLargeServices
-        | Fault::DeletedBackendNeededPods
-            if is_only_forwarded =>
-        {
-            interrupted(&[B], Ending::ErrorOrSilence, NO_SOCKET_TO_RESET)
-        }
         Fault::CrashedBackend
         | Fault::DeletedBackend
         | Fault::DeletedBackendLargeServices
