@@ -312,7 +312,8 @@ mod full {
             start.elapsed()
         };
 
-        // The sender needs a core of its own, so a flood of a socket that nobody reads is the baseline.
+        // Sending the flood takes a whole CPU core, which also slows the store. So the baseline is the same
+        // flood to a port at which nothing reads.
         let _sink = scene
             .host("b1")
             .inside(|| UdpSocket::bind((SERVER_B, SINK_PORT)))

@@ -29,7 +29,7 @@ impl BgpPlan {
             .any(|session| session.bfd_interval.is_some())
     }
 
-    /// Leaves the movable addresses to other nodes, if there are any.
+    /// Lowers the routes of the movable addresses to a fallback, so that routers prefer other nodes.
     pub fn hold_back_movable_routes(&mut self) {
         for session in self.sessions.values_mut() {
             for (prefix, route) in Arc::make_mut(&mut session.routes) {

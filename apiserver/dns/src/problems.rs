@@ -15,7 +15,8 @@ impl Problems {
         self.0.entry(namespace.clone()).or_default().push(text);
     }
 
-    /// Returns distinct problems of each namespace in turn, so that none can hide those of another.
+    /// Returns distinct problems of each namespace in turn, so that one namespace cannot hide the
+    /// problems of another namespace.
     pub(crate) fn summary(&self) -> Vec<String> {
         let mut ranked: Vec<_> = self
             .0

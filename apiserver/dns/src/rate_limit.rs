@@ -15,7 +15,8 @@ const COUNTERS: usize = 1 << 16;
 const TRUNCATION_RATIO: u32 = 2;
 
 pub struct RateLimiter<S> {
-    /// Its keys have to be secret, so that nobody can aim at the counter of a resolver.
+    /// The hash keys have to be secret. Otherwise, an attacker could choose queries that share a resolver's
+    /// counter, and so get that resolver limited.
     hasher: S,
     counters: Box<[Counter]>,
 }

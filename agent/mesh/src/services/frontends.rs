@@ -2,7 +2,7 @@
 //!
 //! | frontend | client in the mesh | external client |
 //! |---|---|---|
-//! | cluster IP | all backends, or those of this node (`internalTrafficPolicy`) | not reachable, or the same with `bpf.lbExternalClusterIP` |
+//! | cluster IP | all backends, or those of this node (`internalTrafficPolicy`) | with `bpf.lbExternalClusterIP`, the same backends; otherwise not reachable |
 //! | external IP, `NodePort` | all backends | all backends, or those of this node (`externalTrafficPolicy`) |
 //!
 //! A client in the mesh that connects to another node's `NodePort` is treated as external if

@@ -235,7 +235,7 @@ impl Caller {
         self.select_with_limit(client, tried, max_attempts.into())
     }
 
-    /// Like [`Caller::select`], with a number of attempts that overrides that of the service.
+    /// Like [`Caller::select`], but with a limit of attempts that replaces the service's limit.
     pub(crate) fn select_with_limit(
         self: &Arc<Self>,
         client: IpAddr,

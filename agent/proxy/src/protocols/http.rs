@@ -123,7 +123,8 @@ struct ClientRequest {
     kind: RequestKind,
     /// Whether the request has both `Content-Length` and `Transfer-Encoding`.
     has_two_lengths: bool,
-    /// The address whose limit of open requests applies. Behind trusted proxies, it is that of their client.
+    /// The address whose limit of open requests applies. Behind trusted proxies, this is the original
+    /// client's address.
     client: IpAddr,
 }
 

@@ -32,8 +32,8 @@ impl Tap for Activity {
     }
 }
 
-/// Completes when `is_active` has been false for `timeout`, or for up to half as long again. Checking now
-/// and then is cheaper than moving a timer with each request.
+/// Completes when `is_active` has been false for 1 to 1.5 times `timeout`. Polling at intervals is cheaper
+/// than resetting a timer for each request.
 pub(crate) async fn quiet_for(timeout: Duration, mut is_active: impl FnMut() -> bool) {
     let mut quiet_checks = 0;
 

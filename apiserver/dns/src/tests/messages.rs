@@ -135,7 +135,7 @@ fn a_flood_limits_only_its_own_network_and_name() {
     );
     assert_ne!(check("::ffff:192.0.2.1", "www", 1), Allowance::Respond);
 
-    // Each has two chances, because its hash may collide with that of the flood.
+    // Each case has two queries, because one of them may hash to the flood's counter.
     for others in [
         [("192.0.3.1", "www"), ("192.0.4.1", "www")],
         [("192.0.2.1", "api"), ("192.0.2.1", "cart")],

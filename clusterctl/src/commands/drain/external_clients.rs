@@ -27,7 +27,8 @@ const INTERVAL: Duration = Duration::from_millis(250);
 const CONCURRENT_NODES: usize = 8;
 const MAX_OBSTACLES: usize = 5;
 
-/// What a drain has done to the routes and names that lead external clients to its target.
+/// What a drain has done to the routes and names that lead external clients to the drained cluster,
+/// node or service.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Effect {
     has_moved_routes: bool,

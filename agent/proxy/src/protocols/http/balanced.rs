@@ -68,7 +68,7 @@ enum RetryCost {
 
 impl Session {
     /// Sends a request to a backend of `service`, and retries with other backends if that fails.
-    /// The timeout and the retry settings of `rule` override those of the service.
+    /// The timeout and the retry settings of `rule` override the service's settings.
     pub(super) async fn balance(
         self: &Arc<Self>,
         service: &Service,

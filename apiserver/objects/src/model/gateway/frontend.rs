@@ -25,7 +25,7 @@ const MAX_TRUSTED_PROXIES: usize = 1024;
 const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Returns a Gateway's settings, and a message for each invalid annotation. Such an annotation is ignored,
-/// except that an invalid or misspelt list of proxies trusts nobody.
+/// with one exception: if `trusted-proxies` is invalid or misspelt, the Gateway trusts no proxy.
 pub(super) fn frontend_settings(
     annotations: &BTreeMap<String, String>,
     defaults: &FrontendSettings,

@@ -383,7 +383,7 @@ fn parse_millis(text: &str) -> Result<u32, String> {
 }
 
 fn retry(rule: &Rule) -> Result<Option<RouteRetry>, String> {
-    /// Envoy's default, and so that of most other implementations.
+    /// Envoy's default, which the Gateway API implementations that use Envoy inherit.
     const DEFAULT_RETRIES: i64 = 1;
 
     let Some(retry) = &rule.retry else {
