@@ -20,14 +20,14 @@ mod choice;
 mod pool;
 mod results;
 
-use std::collections::HashMap;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use landbridge_agent_mesh::{BalancedServices, RouteTarget, Routing};
 use landbridge_bpf_maps::ConnectResult;
-use landbridge_kvstore_schema::{BackendPort, RouteBackend};
+use landbridge_kvstore_schema::{BackendPort, NamespacedName, RouteBackend};
 use landbridge_proxy_contract::Intercepted;
 use landbridge_proxy_contract::control::Folder;
 use landbridge_proxy_contract::results::{Allowance, ResultCounts};
@@ -77,6 +77,22 @@ pub(crate) struct Directory {
 struct Frontends {
     by_target: HashMap<Target, Arc<Frontend>>,
     callers: HashMap<(Source, Target), Arc<Caller>>,
+    /// The pod for which the connections to each backend IP were opened.
+    backend_pods: BTreeMap<IpAddr, NamespacedName>,
+}
+
+impl Frontends {
+    /// Returns the backend IPs that `services` attributes to another pod than before.
+    fn reused_addresses(&self, services: &BalancedServices) -> BTreeSet<IpAddr> {
+        let mut reused_addresses = BTreeSet::new();
+        for (address, pod) in &services.backend_pods {
+            let earlier_pod = self.backend_pods.get(address);
+            if earlier_pod.is_some_and(|earlier_pod| earlier_pod != pod) {
+                reused_addresses.insert(*address);
+            }
+        }
+        reused_addresses
+    }
 }
 
 /// A pod or Gateway that calls a service. Each has its own load balancing state ([`Caller`]) and
@@ -218,7 +234,9 @@ impl Directory {
     }
 
     fn caller(&self, source: Source, target: Target) -> Arc<Caller> {
-        let Frontends { by_target, callers } = &mut *lock(&self.frontends);
+        let Frontends {
+            by_target, callers, ..
+        } = &mut *lock(&self.frontends);
         let caller = callers
             .entry((source, target))
             .or_insert_with_key(|(_, target)| Arc::new(Caller::new(by_target.get(target))));
@@ -248,13 +266,15 @@ impl Directory {
         }
 
         let mut frontends = lock(&self.frontends);
+        let reused_addresses = frontends.reused_addresses(&services);
         let mut is_any_relabelled = false;
         for ((_, target), caller) in &frontends.callers {
             caller.set_frontend(by_target.get(target));
-            caller.leave_backends(&services);
+            caller.leave_backends(&services, &reused_addresses);
             is_any_relabelled |= caller.follow_identities(&services.former_backends);
         }
         frontends.by_target = by_target;
+        frontends.backend_pods = services.backend_pods;
 
         if is_any_relabelled {
             self.backend_relabelled.send_replace(());

@@ -205,7 +205,19 @@ impl Mesh {
                 pod: Some(endpoint.pod.clone()),
             });
         }
+        self.published_owner_name(address)
+    }
 
+    /// Returns the pod for which any cluster publishes an address.
+    pub(super) fn published_pod_in_mesh(&self, address: IpAddr) -> Option<NamespacedName> {
+        match self.published_owner_name(address)? {
+            AddressName::Pod { pod, .. } => pod,
+            _ => None,
+        }
+    }
+
+    /// Returns the pod or node that owns an address according to the store.
+    fn published_owner_name(&self, address: IpAddr) -> Option<AddressName> {
         let key = IpOrPrefix::address(address);
         let Some(node) = self
             .caches

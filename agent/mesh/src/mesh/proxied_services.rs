@@ -78,6 +78,7 @@ impl Mesh {
     ) -> BalancedServices {
         let mut services = self.current_balanced_services(actual);
         services.follow_backends(previous, actual, self.is_tracked());
+        services.follow_backend_pods(previous, |address| self.published_pod_in_mesh(address));
 
         // Always give the proxy each pod's namespace. It needs the namespaces for its quotas even
         // if it only enforces L7 policies.

@@ -59,6 +59,11 @@ pub struct BalancedServices {
     /// deleted. In a large mesh, the store may merely have stopped copying them.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub vanished_backends: BTreeSet<IpAddr>,
+    /// The pod behind the IP of each current or former backend. If the pod of an IP changes, the
+    /// proxy closes its connections to that IP. A node that learns of a deletion and of the reuse of
+    /// the IP in one update never lists the IP as deleted.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub backend_pods: BTreeMap<IpAddr, NamespacedName>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -140,12 +145,13 @@ impl BalancedServices {
         known_pods.extend(&previous.vanished_backends);
 
         // A pod counts as deleted once its IP is missing from the ipcache, which can happen before
-        // or after the pod leaves its service. If the IP reappears, take it off the list of deleted
-        // backends.
+        // or after the pod leaves its service. The IP stays on the list until it is a backend again,
+        // because the proxy may not have read the list before another pod gets the IP.
         let identity_of = |address: IpAddr| Some(maps.ipcache.get(&address.into())?.identity);
         self.deleted_backends.clone_from(&previous.deleted_backends);
-        self.deleted_backends
-            .retain(|address| identity_of(*address).is_none());
+        self.deleted_backends.retain(|address| {
+            identity_of(*address).is_none() || !current_backends.contains(address)
+        });
 
         for address in known_pods {
             match identity_of(address) {
@@ -169,6 +175,20 @@ impl BalancedServices {
             .len()
             .saturating_sub(MAX_DELETED_BACKENDS);
         self.deleted_backends.drain(..excess);
+    }
+
+    /// Records the pod behind each followed address. `published_pod` returns the pod for which the
+    /// store lists an address. An address without a record keeps the pod that it had in `previous`.
+    pub(crate) fn follow_backend_pods(
+        &mut self,
+        previous: &Self,
+        published_pod: impl Fn(IpAddr) -> Option<NamespacedName>,
+    ) {
+        let with_pod = |address: IpAddr| {
+            let previous_pod = || previous.backend_pods.get(&address).cloned();
+            Some((address, published_pod(address).or_else(previous_pod)?))
+        };
+        self.backend_pods = self.followed_addresses().filter_map(with_pod).collect();
     }
 
     /// Returns the addresses of the current backends, and of the former ones that may still exist.
@@ -397,6 +417,31 @@ mod tests {
     }
 
     #[test]
+    fn a_followed_address_has_the_pod_that_was_last_published_for_it() {
+        // Each row has whether the address is followed, its published pod, and the expected pod.
+        let rows = [
+            (true, None, None),
+            (true, Some("shop/web"), Some("shop/web")),
+            (true, None, Some("shop/web")),
+            (true, Some("other/spy"), Some("other/spy")),
+            (false, Some("other/spy"), None),
+        ];
+
+        let mut previous = BalancedServices::default();
+        for (is_followed, published, expected) in rows {
+            let mut services = BalancedServices::default();
+            if is_followed {
+                services.former_backends.insert(POD, IDENTITY);
+            }
+            services.follow_backend_pods(&previous, |_| published?.parse().ok());
+
+            let pod = services.backend_pods.get(&POD).map(ToString::to_string);
+            assert_eq!(pod.as_deref(), expected);
+            previous = services;
+        }
+    }
+
+    #[test]
     fn a_backend_is_followed_until_its_pod_is_deleted() {
         let serving = (true, Some(IDENTITY));
         let terminating = (false, Some(IDENTITY));
@@ -425,7 +470,13 @@ mod tests {
                 None,
                 true,
             ),
-            ("address reused", &[serving, gone, terminating], None, false),
+            ("address reused", &[serving, gone, terminating], None, true),
+            (
+                "reused by a backend",
+                &[serving, gone, serving],
+                None,
+                false,
+            ),
             ("never known", &[(true, None), gone], None, false),
         ];
         for (name, steps, former_identity, is_deleted) in cases {

@@ -4,7 +4,7 @@
 //! The *client* of a request is the pod itself, or the client of the Gateway.
 
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
@@ -305,9 +305,14 @@ impl Caller {
         });
     }
 
-    /// Cancels the requests and connections to deleted backends. Also cancels those to backends on
-    /// unreachable nodes, if the service now sends its traffic to other backends.
-    pub(super) fn leave_backends(&self, services: &BalancedServices) {
+    /// Cancels the requests and connections to deleted backends, including the backends whose IP is
+    /// among the `reused_addresses`. Also cancels those to backends on unreachable nodes, if the
+    /// service now sends its traffic to other backends.
+    pub(super) fn leave_backends(
+        &self,
+        services: &BalancedServices,
+        reused_addresses: &BTreeSet<IpAddr>,
+    ) {
         let frontend = self.frontend();
         let is_removed = self.is_removed();
         let has_backends = !frontend.source.backends.is_empty();
@@ -317,10 +322,10 @@ impl Caller {
             // lists it. This does not apply if the service itself was removed, because its backend
             // list is then no longer updated.
             let is_in_use = frontend.uses(&backend.source);
-            let is_deleted = (is_removed || !is_in_use)
-                && services
-                    .deleted_backends
-                    .contains(&backend.source.address.ip());
+            let address = backend.source.address.ip();
+            let is_reported_as_deleted =
+                (is_removed || !is_in_use) && services.deleted_backends.contains(&address);
+            let is_deleted = is_reported_as_deleted || reused_addresses.contains(&address);
             let is_replaced = has_backends && !is_in_use;
 
             let node = backend.source.node;

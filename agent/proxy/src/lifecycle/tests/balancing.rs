@@ -205,6 +205,33 @@ async fn connections_outlive_the_readiness_of_their_backend_but_not_its_pod() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn connections_end_when_the_address_of_their_backend_belongs_to_another_pod() {
+    let cases = [
+        ("the new pod is no backend", frontend(&[2])),
+        ("the new pod is a backend too", frontend(&[1, 2])),
+    ];
+
+    for (name, service) in cases {
+        let services_with = |pod: &str| BalancedServices {
+            frontends: [(SERVICE, service.clone())].into(),
+            backend_pods: [(backend(1).ip(), pod.parse().unwrap())].into(),
+            ..BalancedServices::default()
+        };
+
+        for (node, mut client) in open_tunnels().await {
+            let directory = &node.context.directory;
+            for _ in 0..2 {
+                directory.update(None, Some(services_with("shop/web")));
+                assert!(client.echoes().await, "{name}");
+            }
+
+            directory.update(None, Some(services_with("other/spy")));
+            assert!(client.is_reset().await, "{name}");
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_slow_client_gets_all_that_a_deleted_backend_has_finished_sending() {
     // This is more than the client's pipe holds, and less than both pipes hold.
     const DOWNLOAD_BYTES: usize = 120 << 10;
