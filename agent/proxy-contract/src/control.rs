@@ -4,7 +4,7 @@
 //! proxy may run different versions.
 
 use std::collections::BTreeMap;
-use std::io::{self, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::net::IpAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
@@ -16,6 +16,7 @@ use landbridge_agent_mesh::ProxyRules;
 use landbridge_daemon::fd_passing::{self, MAX_FDS};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// The name of the network interface in the proxy's network namespace.
@@ -48,6 +49,8 @@ pub enum Request {
     /// Asks for the [quotas](crate::quotas::ExhaustedQuota) of pods, Gateways and namespaces that
     /// have recently made the proxy refuse a connection or a request.
     ExhaustedQuotas = b'Q',
+    /// Asks the proxy to read its services now. It closes the connection when it has applied them.
+    Reload = b'L',
 }
 
 /// The policy rules and options that the agent passes to the proxy in the file [`Folder::rules`].
@@ -201,6 +204,32 @@ impl Folder {
         read_body(&mut stream).await
     }
 
+    /// Makes the proxy apply the file [`Folder::services`], and blocks for up to `timeout` until it
+    /// has done so. Returns false if a running proxy may still use an earlier version of the file.
+    ///
+    /// An older proxy closes the connection without reading the file, which counts as success.
+    pub fn reload_services(&self, timeout: Duration) -> bool {
+        let reload = || {
+            // A blocking `connect` would wait without a limit if a hanging proxy's backlog is full.
+            let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+            socket.set_write_timeout(Some(timeout))?;
+            socket.set_read_timeout(Some(timeout))?;
+            socket.connect(&SockAddr::unix(self.proxy_socket())?)?;
+
+            (&socket).write_all(&[Request::Reload as u8])?;
+            (&socket).read(&mut [0])
+        };
+
+        match reload() {
+            Ok(_) => true,
+            // No proxy is running, and the next one reads the file before it serves any traffic.
+            Err(error) => matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused
+            ),
+        }
+    }
+
     /// Sends the proxy a request with a body. The caller must apply a timeout.
     ///
     /// # Errors
@@ -245,6 +274,7 @@ impl Request {
             Self::Results,
             Self::Allowances,
             Self::ExhaustedQuotas,
+            Self::Reload,
         ]
         .into_iter()
         .find(|request| *request as u8 == byte)
@@ -294,5 +324,35 @@ impl Handover {
         let fds: Vec<BorrowedFd<'_>> = fds.map(AsFd::as_fd).take(MAX_FDS).collect();
 
         fd_passing::send(stream, &serde_json::to_vec(&self.sender)?, &fds)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::net::UnixListener;
+
+    use super::*;
+
+    #[test]
+    fn a_reload_fails_only_while_a_running_proxy_has_not_answered() {
+        let directory = tempfile::tempdir().unwrap();
+        let folder = Folder(directory.path().to_owned());
+        assert!(folder.reload_services(TIMEOUT), "no proxy has started");
+
+        let listener = UnixListener::bind(folder.proxy_socket()).unwrap();
+        let is_reloaded = folder.reload_services(Duration::from_millis(10));
+        assert!(!is_reloaded, "the proxy hangs");
+
+        let proxy = std::thread::spawn(move || {
+            for stream in listener.incoming().take(2) {
+                let mut request = [0];
+                stream.unwrap().read_exact(&mut request).unwrap();
+                assert_eq!(request, [Request::Reload as u8]);
+            }
+        });
+        assert!(folder.reload_services(TIMEOUT * 30), "the proxy answers");
+
+        proxy.join().unwrap();
+        assert!(folder.reload_services(TIMEOUT), "the proxy has ended");
     }
 }

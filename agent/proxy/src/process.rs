@@ -709,6 +709,7 @@ impl Proxy {
                 }
                 return;
             }
+            Some(Request::Reload) => return self.balancer.follow_files(),
             None => return,
         };
 

@@ -25,9 +25,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_agent_mesh::{LocalEndpoint, Mesh};
-use landbridge_bpf_maps::Address;
+use landbridge_bpf_maps::{Address, NOT_WITHDRAWN};
 use landbridge_daemon::chain;
-use landbridge_kvstore_schema::{IpPrefix, LocalPod, RecordSelection};
+use landbridge_kvstore_schema::{IpPrefix, LocalPod, NamespacedName, RecordSelection};
 use tokio::task::block_in_place;
 use tracing::{info, warn};
 
@@ -140,10 +140,24 @@ impl Endpoints {
     /// Returns, by pod interface index, the version (epoch) of this cluster's state that other
     /// nodes must confirm before they exchange packets with the pod. This proves that they no
     /// longer associate its IP with an earlier pod.
-    pub(crate) fn required_epochs(&self) -> BTreeMap<u32, u64> {
+    ///
+    /// `is_mistaken_locally` says whether this node itself still takes an address of the given pod
+    /// for an earlier pod. Such a pod is isolated from all other pods.
+    pub(crate) fn required_epochs(
+        &self,
+        is_mistaken_locally: impl Fn(IpAddr, &NamespacedName) -> bool,
+    ) -> BTreeMap<u32, u64> {
         let epochs = self.iter().filter_map(|record| {
             let interface = *self.interfaces.get(&record.attachment)?;
-            Some((interface, self.table.required_epoch(record)))
+            let pod = record.pod();
+            let mut addresses = record.addresses(self.network()).into_iter();
+
+            let epoch = if addresses.any(|address| is_mistaken_locally(address, &pod)) {
+                NOT_WITHDRAWN
+            } else {
+                self.table.required_epoch(record)
+            };
+            Some((interface, epoch))
         });
         epochs.collect()
     }

@@ -14,7 +14,7 @@ use landbridge_agent_mesh::{BalancedServices, MapContents, Mesh, ProxyRules, Rou
 use landbridge_bpf_loader::{Datapath, ProxyMaps};
 use landbridge_bpf_maps::{NameEntry, NameKey, Proxy};
 use landbridge_daemon::{CrashLog, Helper, files};
-use landbridge_kvstore_schema::ProxyState;
+use landbridge_kvstore_schema::{NamespacedName, ProxyState};
 use landbridge_proxy_contract::control::{Folder, Handover, Options, Request, Sender, Settings};
 use landbridge_proxy_contract::dns;
 use landbridge_proxy_contract::listeners::{self, LISTENER_PORT};
@@ -41,6 +41,9 @@ const REPLACED_PROXY_GRACE: Duration = Duration::from_secs(4);
 /// The minimum time for which a pod stays in the file that notifies the proxy of changed security
 /// identities. The proxy reads the file ten times a second.
 const RELABELLING_MEMORY: Duration = Duration::from_secs(2);
+/// How long the reconciler blocks while the proxy applies the deletion of a backend. If the proxy
+/// needs longer, it is asked again after [`CHECK_INTERVAL`].
+const RELOAD_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// Supervises the node's L7 proxy process, and writes the files from which it reads its
 /// configuration.
@@ -62,6 +65,12 @@ pub(crate) struct ProxyKeeper {
     relabelled_pods: BTreeMap<IpAddr, Instant>,
     /// The L7 load-balanced services last published to the proxy, or `None` before the first write.
     services: Option<BalancedServices>,
+    /// The services that the previous agent has published. The proxy uses them until the first write.
+    inherited_services: BalancedServices,
+    /// The deleted backend pods, by IP, that have left `services` but that the proxy may still use.
+    retired_backends: BTreeMap<IpAddr, NamespacedName>,
+    /// The earliest time at which the proxy is asked again to apply the retired backends.
+    next_reload: Instant,
     /// The routes and Gateways last published to the proxy, or `None` before the first write.
     routing: Option<Arc<Routing>>,
     /// The proxy processes that this agent has started.
@@ -146,6 +155,7 @@ impl ProxyKeeper {
             .with_context(|| format!("cannot listen at {}", path.display()))?;
 
         let helper = Helper::new("landbridge-proxy", folder.0.clone());
+        let inherited_services = services_of_previous_agent(&folder);
         let mut keeper = Self {
             folder,
             maps,
@@ -157,6 +167,9 @@ impl ProxyKeeper {
             pod_interfaces: BTreeMap::new(),
             relabelled_pods: BTreeMap::new(),
             services: None,
+            inherited_services,
+            retired_backends: BTreeMap::new(),
+            next_reload: Instant::now(),
             routing: None,
             helper,
             starting_child: None,
@@ -240,10 +253,7 @@ impl ProxyKeeper {
     /// the backends that the BPF maps currently list. Returns false if a write failed and must be
     /// retried.
     pub(crate) fn publish_services(&mut self, mesh: &Mesh, maps: &MapContents) -> bool {
-        let services = match &self.services {
-            Some(previous) => mesh.balanced_services(maps, previous),
-            None => mesh.balanced_services(maps, &self.services_of_previous_agent()),
-        };
+        let services = mesh.balanced_services(maps, self.services_in_file());
 
         // A node without L7 services or Gateways does not need the TLS keys on its disk.
         let routing = if services.frontends.is_empty() && services.gateways.is_empty() {
@@ -255,27 +265,60 @@ impl ProxyKeeper {
             return false;
         }
         self.routing = Some(Arc::clone(routing));
-        if self.services.as_ref() == Some(&services) {
+        if self.services() == Some(&services) {
             return true;
         }
         if !write_json(&self.folder.services(), &services) {
             return false;
         }
+
+        let inherited_services = std::mem::take(&mut self.inherited_services);
+        let previous = self.services.take().unwrap_or(inherited_services);
+        for (address, pod) in previous.backend_pods {
+            if services.backend_pods.get(&address) != Some(&pod) {
+                self.retired_backends.entry(address).or_insert(pod);
+            }
+        }
+
         self.services = Some(services);
         self.check();
         true
     }
 
-    /// Returns the services that were last published to the proxy.
+    /// Returns the services that this agent last published to the proxy.
     pub(crate) const fn services(&self) -> Option<&BalancedServices> {
         self.services.as_ref()
     }
 
-    /// Reads the services that the previous agent published to the proxy. Returns no services if
-    /// the file is unreadable.
-    fn services_of_previous_agent(&self) -> BalancedServices {
-        let text = std::fs::read(self.folder.services()).unwrap_or_default();
-        serde_json::from_slice(&text).unwrap_or_default()
+    fn services_in_file(&self) -> &BalancedServices {
+        self.services().unwrap_or(&self.inherited_services)
+    }
+
+    /// Returns the pods that the proxy may expect to reach when it connects to `address`.
+    pub(crate) fn backends_at(&self, address: IpAddr) -> impl Iterator<Item = &NamespacedName> {
+        let published = self.services_in_file().backend_pods.get(&address);
+        let retired = self.retired_backends.get(&address);
+        published.into_iter().chain(retired)
+    }
+
+    /// Whether the proxy may still connect to a backend that the agent knows to be deleted.
+    pub(crate) fn has_retired_backends(&self) -> bool {
+        !self.retired_backends.is_empty()
+    }
+
+    /// Makes the proxy leave the backends that were deleted, if there are any. Returns true if the
+    /// proxy has just left them.
+    pub(crate) fn leave_retired_backends(&mut self) -> bool {
+        if !self.has_retired_backends() || Instant::now() < self.next_reload {
+            return false;
+        }
+
+        if !block_in_place(|| self.folder.reload_services(RELOAD_TIMEOUT)) {
+            self.next_reload = Instant::now() + CHECK_INTERVAL;
+            return false;
+        }
+        self.retired_backends.clear();
+        true
     }
 
     /// Tells the proxy that the BPF maps now enforce the published rules. Returns false if the
@@ -308,9 +351,15 @@ impl ProxyKeeper {
         is_written
     }
 
+    /// Returns when [`ProxyKeeper::check`] or [`ProxyKeeper::leave_retired_backends`] is next due.
+    pub(crate) fn deadline(&self) -> Option<Instant> {
+        let next_reload = self.has_retired_backends().then_some(self.next_reload);
+        self.next_check().into_iter().chain(next_reload).min()
+    }
+
     /// Returns when the proxy's heartbeat should next be checked, or `None` while no pod needs the
     /// proxy.
-    pub(crate) fn next_check(&self) -> Option<Instant> {
+    fn next_check(&self) -> Option<Instant> {
         let is_needed = self.has_pod_rules() || self.has_services();
         is_needed.then_some(self.next_check)
     }
@@ -322,8 +371,7 @@ impl ProxyKeeper {
     }
 
     fn has_services(&self) -> bool {
-        self.services
-            .as_ref()
+        self.services()
             .is_some_and(|services| !services.frontends.is_empty() || !services.gateways.is_empty())
     }
 
@@ -433,6 +481,13 @@ impl ProxyKeeper {
     pub(crate) fn address(&self, key: &NameKey) -> Option<NameEntry> {
         self.maps.address(key)
     }
+}
+
+/// Reads the services that the previous agent published to the proxy. Returns no services if the
+/// file is unreadable.
+fn services_of_previous_agent(folder: &Folder) -> BalancedServices {
+    let text = std::fs::read(folder.services()).unwrap_or_default();
+    serde_json::from_slice(&text).unwrap_or_default()
 }
 
 /// Asks the running proxy for its namespace and sockets. Returns `None` if no proxy answers, or if

@@ -316,7 +316,7 @@ impl Reconciler {
                 self.repair_network().await?;
             }
             self.remove_expired_faults().await;
-            self.proxy.iter_mut().for_each(ProxyKeeper::check);
+            self.check_proxy();
 
             self.follow_interest();
             self.reconcile_if_due(is_urgent).await;
@@ -324,6 +324,15 @@ impl Reconciler {
 
             self.report_gateways();
             self.publish_status();
+        }
+    }
+
+    /// Checks the proxy's heartbeat, and asks a slow proxy again to leave deleted backends.
+    fn check_proxy(&mut self) {
+        if let Some(proxy) = &mut self.proxy {
+            proxy.check();
+            // The next pass lifts the fences and reports the epochs that have waited for this.
+            self.is_dirty |= proxy.leave_retired_backends();
         }
     }
 
@@ -407,7 +416,7 @@ impl Reconciler {
             .datapath
             .is_growing()
             .then(|| Instant::now() + GROWTH_INTERVAL);
-        let proxy = self.proxy.as_ref().and_then(ProxyKeeper::next_check);
+        let proxy = self.proxy.as_ref().and_then(ProxyKeeper::deadline);
 
         let times = [
             self.progress.deadline(),
@@ -822,8 +831,10 @@ impl Reconciler {
     /// notifies the agent's other tasks. Returns the computed changes.
     fn write_maps(&mut self) -> Pass {
         self.mesh.set_time(unix_millis(SystemTime::now()));
-        self.mesh
-            .set_required_epochs(self.endpoints.required_epochs());
+        let required_epochs = self
+            .endpoints
+            .required_epochs(|address, pod| self.is_mistaken_by_proxy(address, pod));
+        self.mesh.set_required_epochs(required_epochs);
 
         let follows_store = self.progress.follows_store();
         let epoch_progress = follows_store.then(|| self.mesh.epoch_progress());
@@ -863,6 +874,16 @@ impl Reconciler {
         self.log_problems();
         self.update_service_reports();
         pass
+    }
+
+    /// Whether the proxy may still take the address of a local pod for a backend that was deleted.
+    fn is_mistaken_by_proxy(&self, address: IpAddr, pod: &NamespacedName) -> bool {
+        let is_deleted = |backend: &NamespacedName| {
+            backend != pod && self.mesh.published_pod(address).as_ref() != Some(backend)
+        };
+        self.proxy
+            .as_ref()
+            .is_some_and(|proxy| proxy.backends_at(address).any(is_deleted))
     }
 
     /// Schedules a check of the pods' sockets if pending BPF map writes may invalidate connections,
@@ -930,6 +951,8 @@ impl Reconciler {
         // 3. Publish the services only now, because the proxy may select only backends in the BPF
         // maps.
         let has_services = proxy.publish_services(&self.mesh, self.datapath.maps());
+        // The next pass lifts the fences that have waited for the proxy.
+        self.is_dirty |= proxy.leave_retired_backends();
 
         // 4. If all writes succeeded, tell the proxy that the BPF maps no longer use the previous
         // rules.
@@ -944,6 +967,15 @@ impl Reconciler {
         // on one watch, but reporting it claims that the changes from all watches have been
         // applied.
         if !self.progress.follows_store() {
+            return;
+        }
+
+        // The proxy is part of the node, so it must have left the deleted pods too.
+        if self
+            .proxy
+            .as_ref()
+            .is_some_and(ProxyKeeper::has_retired_backends)
+        {
             return;
         }
 
