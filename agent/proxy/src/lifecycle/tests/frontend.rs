@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use crate::fixture::gateway::{GatewaySetup, MAX_REQUESTS, connect, prefix};
-use crate::fixture::{Node, Web, backend, echo};
+use crate::fixture::{Listener, Node, Web, backend, echo};
 
 const PROXY: &str = "192.0.2.1";
 const STRANGER: &str = "198.51.100.1";
@@ -211,4 +211,21 @@ async fn the_access_log_has_each_request_however_it_ends() {
     connect(&silent, PROXY).ask("GET /").await;
     sleep(Duration::from_secs(1)).await;
     assert!(silent.context.access_log.take_entry().is_none());
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_access_log_names_the_backend_that_has_failed() {
+    let backends = [Listener::Refuses];
+    let setup = GatewaySetup {
+        frontend: json!({"hasAccessLog": true}),
+        ..GatewaySetup::http(&backends)
+    };
+    let node = setup.start();
+
+    connect(&node, STRANGER).ask("GET /").await;
+    sleep(Duration::from_secs(5)).await;
+
+    let entry = node.context.access_log.take_entry().unwrap();
+    assert!(entry.request.unwrap().status >= 500);
+    assert_eq!(entry.backend, Some(backend(1)));
 }

@@ -179,6 +179,7 @@ impl Call<'_> {
             ..self.request
         };
         let (mut exchange, refusal) = self.authorize(&mut request, selection);
+        exchange.backend = Some(attempt.backend().address);
         if let Some(refusal) = refusal {
             request.kind.discard(self.body.again()).await;
             return Next::Respond(Ok(exchange.refuse(&refusal)));

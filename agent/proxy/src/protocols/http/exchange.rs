@@ -1,6 +1,7 @@
 //! Handles one HTTP request to one server: authorizes it, records it in the flow log, and
 //! builds the response to the client.
 
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -77,6 +78,8 @@ pub(super) struct Exchange {
     pub(super) stream_slot: Option<StreamSlot>,
     /// Keeps the request counted as load on its backend until the response has ended.
     pub(super) attempt: Option<Attempt>,
+    /// The backend that the proxy has selected for the request, whether or not it has responded.
+    pub(super) backend: Option<SocketAddr>,
     /// Keeps the request counted towards the client's request limit until the response has ended.
     open_request: Option<OpenRequest>,
 }
@@ -218,6 +221,7 @@ impl Exchange {
                 .ok(),
             stream_slot: None,
             attempt: None,
+            backend: None,
             open_request: None,
         }
     }
@@ -441,8 +445,7 @@ impl Reply {
     /// Adds the backend and the size of this body to an entry of the access log, and ends the entry with
     /// the body.
     pub(super) fn log_to(&mut self, mut entry: OpenEntry) {
-        let attempt = self.exchange.attempt.as_ref();
-        entry.edit(|entry| entry.backend = attempt.map(|attempt| attempt.backend().address));
+        entry.edit(|entry| entry.backend = self.exchange.backend);
         self.log_entry = Some(Box::new(entry));
     }
 
