@@ -239,7 +239,7 @@ kinds! {
         GatewayClass: "gateway.networking.k8s.io/v1", "GatewayClass", "gatewayclasses", Cluster, ForGateways, untyped types::class;
     }
     gateways: NamespacedName => Gateway(types::Gateway) {
-        Gateway: "gateway.networking.k8s.io/v1", "Gateway", "gateways", Namespaced, ForGateways, untyped types::namespaced;
+        Gateway: "gateway.networking.k8s.io/v1", "Gateway", "gateways", Namespaced, ForGateways, untyped types::gateway;
     }
     listener_sets: NamespacedName => ListenerSet(types::ListenerSet) {
         ListenerSet: "gateway.networking.k8s.io/v1", "ListenerSet", "listenersets", Namespaced, ForGateways, untyped types::namespaced;

@@ -25,9 +25,12 @@ const MAX_TRUSTED_PROXIES: usize = 1024;
 const MAX_TIMEOUT: Duration = Duration::from_hours(24);
 
 /// Returns a Gateway's settings, and a message for each invalid annotation. Such an annotation is ignored,
-/// with one exception: if `trusted-proxies` is invalid or misspelt, the Gateway trusts no proxy.
+/// with one exception: if `trusted-proxies` is invalid, misspelt or misplaced, the Gateway trusts no proxy.
+///
+/// `misplaced` names the annotations that are in the Gateway's metadata instead of in `annotations`.
 pub(super) fn frontend_settings(
     annotations: &BTreeMap<String, String>,
+    misplaced: &[String],
     defaults: &FrontendSettings,
 ) -> (FrontendSettings, Vec<String>) {
     let mut settings = defaults.clone();
@@ -45,6 +48,19 @@ pub(super) fn frontend_settings(
                 "annotation {name} has the invalid value \"{text:.64}\"; {advice}"
             ));
         }
+    }
+
+    if misplaced.iter().any(|name| name == TRUSTED_PROXIES) {
+        settings.trusted_proxies.get_or_insert_default();
+    }
+    if let Some((first, others)) = misplaced.split_first() {
+        let names = match others.len() {
+            0 => first.clone(),
+            count => format!("{first} and {count} more"),
+        };
+        problems.push(format!(
+            "annotations in metadata have no effect; move {names} to spec.infrastructure.annotations"
+        ));
     }
     (settings, problems)
 }
@@ -117,7 +133,7 @@ mod tests {
 
     fn read(name: &str, text: &str) -> (FrontendSettings, Vec<String>) {
         let annotations = [(name.to_owned(), text.to_owned())].into();
-        frontend_settings(&annotations, &FrontendSettings::default())
+        frontend_settings(&annotations, &[], &FrontendSettings::default())
     }
 
     #[test]

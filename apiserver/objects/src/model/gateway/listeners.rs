@@ -134,7 +134,8 @@ impl<'a> ResolvedGateway<'a> {
                 .collect();
 
             let annotations = &self.source.spec.infrastructure.annotations;
-            let (frontend, problems) = frontend_settings(annotations, defaults);
+            let misplaced = &self.source.spec.misplaced_annotations;
+            let (frontend, problems) = frontend_settings(annotations, misplaced, defaults);
             plan.problems.extend(
                 problems
                     .iter()

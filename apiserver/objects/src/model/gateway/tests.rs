@@ -242,6 +242,36 @@ fn a_status_is_written_once_and_keeps_the_entries_of_others() {
 }
 
 #[test]
+fn a_setting_in_the_metadata_of_a_gateway_is_reported() {
+    let gateway = |annotation: &str| {
+        plan(&format!(
+            "{{kind: Gateway, metadata: {{name: cdn, namespace: shop, annotations: {{{annotation}: 192.0.2.0/24}}}}, \
+             spec: {{gatewayClassName: landbridge, listeners: [{{name: http, port: 80, protocol: HTTP}}], \
+             infrastructure: {{annotations: {{landbridge.io/trusted-hops: '1'}}}}}}}}"
+        ))
+    };
+
+    // Each row has the annotation, whether it is reported, and whether a stranger is then trusted.
+    let cases = [
+        ("landbridge.io/trusted-proxies", true, false),
+        ("service.cilium.io/global", true, true),
+        ("landbridge.io/trusted-hops", false, true),
+        ("cert-manager.io/issuer", false, true),
+    ];
+    for (annotation, is_reported, trusts_stranger) in cases {
+        let plan = gateway(annotation);
+        let has_problem = plan.problems.iter().any(|text| text.contains(annotation));
+        assert_eq!(has_problem, is_reported, "{annotation}");
+
+        let settings = record::<Gateway>(&plan, "gateways/shop/cdn")
+            .unwrap()
+            .frontend;
+        let stranger = "198.51.100.1".parse().unwrap();
+        assert_eq!(settings.trusts(stranger), trusts_stranger, "{annotation}");
+    }
+}
+
+#[test]
 fn common_slips_are_named() {
     for (objects, problem) in [
         (

@@ -79,7 +79,7 @@ impl<S> Declared<S> {
     }
 }
 
-/// Parses a namespaced Gateway API object, such as a Gateway or a route.
+/// Parses a namespaced Gateway API object, such as a route.
 ///
 /// # Errors
 /// [`FieldError`] if the name or the structure is invalid.
@@ -88,6 +88,28 @@ pub(in crate::model) fn namespaced<S: DeserializeOwned>(
     _: &mut Warnings,
 ) -> Result<Declared<S>, FieldError> {
     Declared::read(object, namespaced_name)
+}
+
+/// Parses a Gateway.
+///
+/// # Errors
+/// [`FieldError`] if the name or the structure is invalid.
+pub(in crate::model) fn gateway(
+    object: &Value,
+    warnings: &mut Warnings,
+) -> Result<Gateway, FieldError> {
+    const PREFIXES: [&str; 3] = ["landbridge.io/", "service.cilium.io/", "lbipam.cilium.io/"];
+
+    let mut gateway: Gateway = namespaced(object, warnings)?;
+    let annotations = object["metadata"]["annotations"].as_object();
+
+    for name in annotations.into_iter().flat_map(serde_json::Map::keys) {
+        let is_setting = PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        if is_setting && !gateway.spec.infrastructure.annotations.contains_key(name) {
+            gateway.spec.misplaced_annotations.push(name.clone());
+        }
+    }
+    Ok(gateway)
 }
 
 /// Parses a `GatewayClass`, which is cluster-scoped.
@@ -117,6 +139,9 @@ pub struct GatewaySpec {
     pub(super) addresses: Vec<Address>,
     #[serde(default)]
     pub(super) infrastructure: Infrastructure,
+    /// The names of the annotations in `metadata` that take effect only in `infrastructure`.
+    #[serde(skip)]
+    pub(super) misplaced_annotations: Vec<String>,
     #[serde(default)]
     pub(super) allowed_listeners: Allowed,
     #[serde(default)]
