@@ -146,6 +146,10 @@ fn the_answers_follow_the_order_drains_and_health() {
         "Service shop/site does not get the DNS name only-a.mesh.example",
     );
     scene.expect("status a", "a 100 % b (no backends)");
+    scene.expect(
+        "drain a --dry-run --force",
+        "no other cluster can serve them: www.mesh.example",
+    );
     scene.expect_answers(&NAME_SERVERS, &[IN_A]);
     assert_eq!(
         scene.ask(SERVER_B, "only-a.mesh.example", false),

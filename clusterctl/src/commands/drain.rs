@@ -234,6 +234,13 @@ impl Drain {
             .all(|response| response.unchecked.is_empty());
         let mut exit_code = if is_fully_checked { 0 } else { PARTIAL };
         if self.dry_run {
+            // With `--from`, the drained cluster keeps its external clients anyway.
+            if request.peer.is_empty() {
+                for member in &members {
+                    external_clients::predict(member, part).await?;
+                }
+            }
+
             let has_other_backends = responses
                 .iter()
                 .all(|response| response.last_backends.is_empty());

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use landbridge_api::admin::{DnsCluster, DnsName, NodeStatus, RoutedService};
+use landbridge_api::admin::{DnsCluster, DnsName, GetStatusResponse, NodeStatus, RoutedService};
 use landbridge_api::bgp::Route;
 use landbridge_dns::Standing;
 use landbridge_kvstore_schema::IpPrefix;
@@ -109,19 +109,74 @@ pub(super) async fn wait(watched: &Watched<'_>, member: &Member) -> anyhow::Resu
     Ok(effect.obstacles.is_empty())
 }
 
+/// Warns of the DNS names that a drain would not move, because no other cluster could take their clients.
+pub(super) async fn predict(member: &Member, part: &Part) -> anyhow::Result<()> {
+    let status = read_status(member).await?;
+
+    let staying_names = names_without_alternative(&status.dns_names, &member.name, part);
+    if !staying_names.is_empty() {
+        let names = list(staying_names.into_iter().map(escaped));
+        eprintln!(
+            "{} these DNS names would still point to {part}, because no other cluster can serve them: {names}",
+            Mark::Warning
+        );
+    }
+    Ok(())
+}
+
+/// Returns the names that would keep pointing to a drained cluster or service.
+fn names_without_alternative<'a>(
+    names: &'a [DnsName],
+    drained_cluster: &str,
+    part: &Part,
+) -> Vec<&'a str> {
+    // The other nodes of the cluster keep serving its names.
+    if part.node.is_some() {
+        return Vec::new();
+    }
+
+    let out_of_service = [Standing::Drained, Standing::Down, Standing::Unreachable];
+    let can_serve = |cluster: &&DnsCluster| {
+        !out_of_service
+            .iter()
+            .any(|standing| cluster.state == standing.name())
+    };
+    let would_stay = |name: &&DnsName| {
+        let mut serving = name.clusters.iter().filter(can_serve).peekable();
+        serving.peek().is_some()
+            && serving.all(|cluster| is_drained(cluster, drained_cluster, part))
+    };
+    names
+        .iter()
+        .filter(would_stay)
+        .map(|name| name.name.as_str())
+        .collect()
+}
+
+/// Whether a drain of `part` in `drained_cluster` applies to a cluster's entry for a DNS name.
+fn is_drained(cluster: &DnsCluster, drained_cluster: &str, part: &Part) -> bool {
+    let has_service = |service| cluster.services.contains(service);
+    cluster.cluster == drained_cluster && part.service.as_ref().is_none_or(has_service)
+}
+
+async fn read_status(member: &Member) -> anyhow::Result<GetStatusResponse> {
+    let cluster = &member.cluster;
+    let status = async {
+        let response = cluster.api.clone().get_status(SUMMARY).await;
+        response.map_err(|status| cluster.error(&status))
+    };
+    Ok(in_time(&member.name, CALL_TIMEOUT, status)
+        .await?
+        .into_inner())
+}
+
 async fn read_effect(
     member: &Member,
     drained_cluster: &str,
     part: &Part,
 ) -> anyhow::Result<Effect> {
     let cluster = &member.cluster;
-    let status = async {
-        let response = cluster.api.clone().get_status(SUMMARY).await;
-        response.map_err(|status| cluster.error(&status))
-    };
-    let status = in_time(&member.name, CALL_TIMEOUT, status)
-        .await?
-        .into_inner();
+    let status = read_status(member).await?;
 
     let mut effect = Effect {
         dns_ttl: Duration::from_secs(status.dns_ttl_seconds.into()),
@@ -129,13 +184,18 @@ async fn read_effect(
     };
     effect.add_names(&status.dns_names, drained_cluster, part);
 
-    let is_drained = |node: &&NodeStatus| part.node.as_ref().is_none_or(|name| *name == node.name);
+    let is_drained_node =
+        |node: &&NodeStatus| part.node.as_ref().is_none_or(|name| *name == node.name);
     let has_session = |node: &&NodeStatus| {
         node.bgp_sessions
             .iter()
             .any(|session| session.is_established)
     };
-    let speakers = status.nodes.iter().filter(is_drained).filter(has_session);
+    let speakers = status
+        .nodes
+        .iter()
+        .filter(is_drained_node)
+        .filter(has_session);
 
     let mut reads = stream::iter(speakers)
         .map(|node| async move {
@@ -156,13 +216,10 @@ async fn read_effect(
 
 impl Effect {
     fn add_names(&mut self, names: &[DnsName], drained_cluster: &str, part: &Part) {
-        let is_drained = |cluster: &&DnsCluster| {
-            let has_service = |service| cluster.services.contains(service);
-            cluster.cluster == drained_cluster && part.service.as_ref().is_none_or(has_service)
-        };
+        let is_target = |cluster: &&DnsCluster| is_drained(cluster, drained_cluster, part);
 
         for name in names {
-            let Some(drained) = name.clusters.iter().find(is_drained) else {
+            let Some(drained) = name.clusters.iter().find(is_target) else {
                 continue;
             };
 
@@ -279,6 +336,38 @@ mod tests {
             let mut effect = Effect::default();
             effect.add_names(&[name], "b", &part);
             assert_eq!(outcome(&effect), expected, "{part} {shares:?}");
+        }
+    }
+
+    #[test]
+    fn a_dry_run_names_what_no_other_cluster_can_serve() {
+        use Standing::{Down, Drained, Healthy, Lossy};
+
+        // Each row has the states of the clusters b and a, the drain target, and whether the name stays.
+        let cases = [
+            (&[Healthy, Lossy][..], part(None, None), false),
+            (&[Healthy, Drained], part(None, None), true),
+            (&[Healthy], part(None, None), true),
+            (&[Down, Down], part(None, None), false),
+            (&[Healthy], part(None, Some("shop/web")), true),
+            (&[Healthy], part(None, Some("shop/other")), false),
+            (&[Healthy], part(Some("b1"), None), false),
+        ];
+
+        for (states, part, does_stay) in cases {
+            let entry = |(cluster, state): (&str, &Standing)| DnsCluster {
+                cluster: cluster.to_owned(),
+                state: state.name().to_owned(),
+                services: vec!["shop/web".to_owned()],
+                ..DnsCluster::default()
+            };
+            let names = [DnsName {
+                name: "www.example".to_owned(),
+                clusters: ["b", "a"].into_iter().zip(states).map(entry).collect(),
+            }];
+
+            let staying_names = names_without_alternative(&names, "b", &part);
+            assert_eq!(!staying_names.is_empty(), does_stay, "{part} {states:?}");
         }
     }
 
