@@ -81,10 +81,7 @@ impl Mesh {
             port: 0,
             is_udp: false,
         };
-        let needs = self
-            .caches
-            .route_needs
-            .get_or_init(|| self.records.routing.needs());
+        let needs = self.route_needs();
         let mut backends = needs.backends.range(first_port..);
         backends
             .next()

@@ -8,6 +8,7 @@ use landbridge_bpf_maps::{Endpoint, ROUTE_CONSUMERS_LEN, RouteConsumer};
 use landbridge_kvstore_schema::{BackendPort, Gateway, NamespacedName};
 
 use super::Mesh;
+use crate::routing::RouteNeeds;
 use crate::services::per_request::{
     BalancedFrontend, BalancedServices, GatewayEndpoint, RouteTarget, balanced_frontends,
 };
@@ -39,10 +40,7 @@ impl Mesh {
     /// Returns the local pods whose namespace defines its own routes for services in other
     /// namespaces. The result maps each pod's interface index to the routed service ports.
     pub fn consumer_pods(&self) -> BTreeMap<u32, &BTreeSet<BackendPort>> {
-        let needs = self
-            .caches
-            .route_needs
-            .get_or_init(|| self.records.routing.needs());
+        let needs = self.route_needs();
         let pods = self.observed.endpoints.values().filter_map(|endpoint| {
             let ports = needs.consumers.get(&endpoint.pod.namespace)?;
             Some((endpoint.interface, ports))
@@ -67,6 +65,12 @@ impl Mesh {
                 })
             });
         consumers.take(ROUTE_CONSUMERS_LEN as usize).collect()
+    }
+
+    /// Returns the service ports that Gateway API routes refer to.
+    pub(super) fn route_needs(&self) -> &RouteNeeds {
+        let needs = &self.caches.route_needs;
+        needs.get_or_init(|| self.records.routing.needs())
     }
 
     /// Returns the services that the proxy balances. `actual` holds the most recently computed map
@@ -146,10 +150,7 @@ impl Mesh {
         is_in_mesh: &impl Fn(IpAddr) -> bool,
     ) -> Vec<(RouteTarget, BalancedFrontend)> {
         let ids = self.caches.services_in_maps.ids();
-        let needs = self
-            .caches
-            .route_needs
-            .get_or_init(|| self.records.routing.needs());
+        let needs = self.route_needs();
         let topology = self.current_topology();
         let peer_records = self.peer_records();
         let parts = self.service_parts(topology, &peer_records);
