@@ -112,6 +112,11 @@ fn of_pinned_connections(fault: Fault) -> Option<Expectation> {
             ending: Ending::PossibleErrorOrSilence,
             reason: "A connection may enter at cluster b, whichever backend it has.",
         },
+        Fault::RebuiltCluster => Expectation::Interrupted {
+            backends: &[A, B, C],
+            ending: Ending::PossibleErrorOrSilence,
+            reason: "A connection may enter at cluster b, which knows no other cluster until it is connected again.",
+        },
         _ => return None,
     })
 }
