@@ -94,6 +94,27 @@ async fn a_redirect_keeps_the_scheme_that_the_client_has_used() {
     );
 }
 
+/// Users of Cilium got a redirect loop here (<https://github.com/cilium/cilium/issues/34539>).
+#[tokio::test(start_paused = true)]
+async fn a_route_can_redirect_only_the_clients_that_have_not_used_tls() {
+    let mut redirect = prefix("/");
+    redirect["matches"][0]["headers"] = json!([{"name": "x-forwarded-proto", "value": "http"}]);
+    redirect["filters"] = json!({"redirect": {"scheme": "https"}});
+
+    let backends = [Web::default().listener()];
+    let setup = GatewaySetup {
+        rules: json!([redirect, prefix("/")]),
+        frontend: json!({"trustedHops": 1}),
+        ..GatewaySetup::http(&backends)
+    };
+    let node = setup.start();
+
+    for (scheme, status) in [("http", 302), ("https", 200)] {
+        let request = format!("GET /|x-forwarded-proto: {scheme}");
+        assert_eq!(connect(&node, PROXY).status(&request).await, status);
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn clients_behind_one_proxy_have_their_own_request_limits() {
     let node = web_gateway(json!({"trustedHops": 1}));
