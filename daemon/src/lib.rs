@@ -26,6 +26,7 @@ pub mod metrics;
 pub mod mutual_tls;
 pub mod name_service;
 mod prepared_tasks;
+pub mod proxy_protocol;
 mod readiness;
 mod shutdown;
 mod status_server;

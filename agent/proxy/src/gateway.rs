@@ -11,13 +11,13 @@
 //! nothing here looks at them.
 
 mod datagrams;
-mod proxy_protocol;
 
 use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use landbridge_agent_mesh::ListenerPort;
+use landbridge_daemon::proxy_protocol;
 use landbridge_kvstore_schema::{ListenerProtocol, RouteBackend};
 use landbridge_proxy_contract::events::Details;
 use rustls::{ServerConfig, ServerConnection};
@@ -114,8 +114,13 @@ async fn serve_listener(
     mut client: Side,
 ) -> io::Result<()> {
     if port.record.frontend.has_proxy_protocol && port.is_trusted {
-        let header = Box::pin(proxy_protocol::read_header(&mut client));
-        if let Some(named_client) = timeout(HANDSHAKE_TIMEOUT, header).await?? {
+        let reading = proxy_protocol::read_header(&mut client.transport, &mut client.unread);
+        let header = timeout(HANDSHAKE_TIMEOUT, Box::pin(reading))
+            .await??
+            .ok_or_else(|| {
+                io::Error::other("the connection lacks a valid PROXY protocol header")
+            })?;
+        if let Some(named_client) = header.client {
             port.client = named_client;
         }
     }

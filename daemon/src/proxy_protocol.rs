@@ -3,11 +3,9 @@
 use std::io;
 use std::net::IpAddr;
 
-use bytes::Buf as _;
+use bytes::{Buf as _, BytesMut};
 use ppp::{v1, v2};
-use tokio::io::AsyncReadExt as _;
-
-use crate::protocols::Side;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 const TEXT_PREFIX: &[u8] = b"PROXY ";
 const MAX_TEXT_BYTES: usize = 107;
@@ -16,35 +14,44 @@ const BINARY_START_BYTES: usize = 16;
 /// Load balancers add at most a few hundred bytes of extensions.
 const MAX_BINARY_BYTES: usize = 4096;
 
+/// What a load balancer says about a connection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Header {
+    /// The client's address, or `None` if the load balancer speaks for itself, as in a health check.
+    pub client: Option<IpAddr>,
+}
+
 #[derive(Debug, PartialEq, Eq)]
 enum Parsed {
     Incomplete,
     Invalid,
-    Header {
-        len: usize,
-        /// `None` if the load balancer speaks for itself, as in a health check.
-        client: Option<IpAddr>,
-    },
+    Header { len: usize, client: Option<IpAddr> },
 }
 
-/// Takes the header from the start of a connection, and returns the client that it names.
-pub(super) async fn read_header(side: &mut Side) -> io::Result<Option<IpAddr>> {
+/// Takes the header from the start of a connection. Returns `None` if the connection starts with
+/// anything else. The caller must apply a timeout.
+///
+/// `unread` holds the bytes that have been read from `connection`, but are not part of the header.
+///
+/// # Errors
+/// If the connection fails, or ends within what may be a header.
+pub async fn read_header(
+    connection: &mut (impl AsyncRead + Unpin),
+    unread: &mut BytesMut,
+) -> io::Result<Option<Header>> {
     loop {
-        match parse(&side.unread) {
+        match parse(unread) {
             Parsed::Header { len, client } => {
-                side.unread.advance(len);
-                return Ok(client.map(|client| client.to_canonical()));
+                unread.advance(len);
+                let client = client.map(|client| client.to_canonical());
+                return Ok(Some(Header { client }));
             }
-            Parsed::Invalid => {
-                return Err(io::Error::other(
-                    "the connection lacks a valid PROXY protocol header",
-                ));
-            }
+            Parsed::Invalid => return Ok(None),
             Parsed::Incomplete => {}
         }
 
-        side.unread.reserve(MAX_TEXT_BYTES);
-        if side.transport.read_buf(&mut side.unread).await? == 0 {
+        unread.reserve(MAX_TEXT_BYTES);
+        if connection.read_buf(unread).await? == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
     }
