@@ -42,8 +42,8 @@ use landbridge_bpf_verdict::packet::protocol::{SCTP, UDP};
 use landbridge_bpf_verdict::rendezvous::weight_slot_count;
 use landbridge_bpf_verdict::selection::{MAX_POSITIONS_PER_BACKEND, groups_of};
 use landbridge_kvstore_schema::{
-    Affinity, BalanceAlgorithm, ClusterName, FailoverReport, IpOrPrefix, LocalBackend,
-    LocalService, NamespacedName, ObjectName, PathFault, Protocol, count_backends,
+    Affinity, BalanceAlgorithm, ClusterName, FailoverReport, ForwardingMode, Gateway, IpOrPrefix,
+    LocalBackend, LocalService, NamespacedName, ObjectName, PathFault, Protocol, count_backends,
 };
 
 use crate::address_ranges::cidr_key;
@@ -499,6 +499,26 @@ impl<'a> Services<'a> {
         }
     }
 
+    /// Whether `node` is cordoned or shutting down.
+    pub(crate) fn is_leaving(&self, node: &NodeRef) -> bool {
+        self.topology.node(node).is_some_and(|node| node.is_leaving)
+    }
+
+    /// Whether `service` belongs to a Gateway whose proxy on `node` counts as drained.
+    ///
+    /// With direct server return, a Gateway uses the proxies of all nodes. `kubectl drain` evicts
+    /// the backends of other services before a reboot, but it cannot evict a proxy.
+    pub(crate) fn is_leaving_proxy(
+        &self,
+        name: &NamespacedName,
+        service: &LocalService,
+        node: &NodeRef,
+    ) -> bool {
+        service.balance.forwarding_mode == Some(ForwardingMode::Dsr)
+            && name.name.as_str().starts_with(Gateway::SERVICE_PREFIX)
+            && self.is_leaving(node)
+    }
+
     /// Returns the name of the pod that has `address` in `cluster`.
     fn pod_at(&self, cluster: &Member<'_>, address: IpAddr) -> Option<NamespacedName> {
         let records = if cluster.is_peer {
@@ -601,6 +621,13 @@ impl<'a> Services<'a> {
                     service: remote,
                 };
                 self.add_remote_candidates(name, service, source, &mut reject, &mut candidates);
+            }
+        }
+
+        for candidate in &mut candidates {
+            let node = candidate.node.as_ref();
+            if node.is_some_and(|node| self.is_leaving_proxy(name, service, node)) {
+                candidate.share = 0;
             }
         }
 

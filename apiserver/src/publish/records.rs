@@ -149,6 +149,9 @@ impl Records {
         if is_border {
             record.mark_as_border();
         }
+        if node.is_leaving {
+            record.mark_as_leaving();
+        }
         self.add(
             origin.keyspace.key(&record.record_name()),
             record.encode(origin),

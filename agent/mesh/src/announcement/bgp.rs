@@ -100,12 +100,6 @@ impl BgpConfig {
         !self.cluster_configs.is_empty()
     }
 
-    /// Whether `node` is cordoned or shutting down.
-    pub(crate) fn is_leaving(&self, node: &NodeRef) -> bool {
-        let node_override = self.node_overrides.get(&node.node);
-        node_override.is_some_and(|node| node.is_leaving)
-    }
-
     pub(crate) fn selects_node(&self, labels: &BTreeMap<String, String>) -> bool {
         self.instances_of(labels).next().is_some()
     }
@@ -417,13 +411,15 @@ impl Services<'_> {
     pub(crate) fn served_services<'a>(
         &self,
         node: &NodeRef,
-        is_leaving: bool,
         services: &'a BTreeMap<NamespacedName, LocalService>,
         gateways: &Gateways<'_>,
         without_room: &BTreeSet<&NamespacedName>,
         health_of: impl Fn(&NamespacedName, &LocalService) -> ServiceHealth,
     ) -> Vec<ServedService<'a>> {
         let is_excluded = self.is_excluded_from_load_balancers(node);
+        // A reboot closes the BGP sessions like a restart of the agent, so routers keep the node's
+        // routes. FRR does so even if BFD fails afterwards. They have to be a last resort by then.
+        let is_leaving = self.is_leaving(node);
 
         let mut served = Vec::new();
         for (name, service) in services {
@@ -464,7 +460,7 @@ impl Services<'_> {
         let is_entry = |node: &&NodeRef| {
             let record = self.own.original_node(&node.node);
             record.is_some_and(|record| config.selects_node(&record.labels))
-                && !config.is_leaving(node)
+                && !self.is_leaving(node)
                 && !self.is_excluded_from_load_balancers(node)
                 && self.traffic.node_share(&node.cluster, &node.node) > 0
         };

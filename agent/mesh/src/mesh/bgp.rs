@@ -54,7 +54,6 @@ impl Mesh {
         };
         let services = parts.served_services(
             &node.name,
-            self.records.bgp.is_leaving(&node.name),
             &self.records.services,
             &self.gateways(),
             &without_room.collect(),

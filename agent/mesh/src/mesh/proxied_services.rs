@@ -194,9 +194,13 @@ impl Mesh {
         };
 
         let gateways = self.records.routing.gateways.iter();
+        let is_drained = |name: NamespacedName| {
+            let service = self.records.services.get(&name);
+            services.is_drained_for(&name, &node)
+                || service.is_some_and(|service| services.is_leaving_proxy(&name, service, &node))
+        };
         let drained = gateways.filter(|(name, gateway)| {
-            NamespacedName::new(name.namespace.as_str(), &gateway.service)
-                .is_ok_and(|service| services.is_drained_for(&service, &node))
+            NamespacedName::new(name.namespace.as_str(), &gateway.service).is_ok_and(is_drained)
         });
         drained.map(|(name, _)| name.clone()).collect()
     }

@@ -42,6 +42,8 @@ pub struct MeshNode {
     pub endpoints: Box<[SocketAddr]>,
     /// Whether the node's cluster has made it a border node.
     pub is_border: bool,
+    /// Whether the node is cordoned or shutting down.
+    pub is_leaving: bool,
 }
 
 /// An address or a pod CIDR of a node, with its purpose. All share one list, because most nodes have
@@ -121,6 +123,7 @@ impl MeshNode {
             keys: node.wireguard_keys(),
             endpoints: node.wireguard_endpoints().collect(),
             is_border: node.is_border(),
+            is_leaving: node.is_leaving(),
         })
     }
 
@@ -208,6 +211,9 @@ impl MeshNode {
         record.set_wireguard_endpoints(&self.endpoints);
         if self.is_border {
             record.mark_as_border();
+        }
+        if self.is_leaving {
+            record.mark_as_leaving();
         }
         record
     }

@@ -361,7 +361,6 @@ fn only_the_nodes_own_override_applies() {
     };
     let node_override = BgpNodeOverride {
         instances: [("main".to_owned(), overrides)].into(),
-        is_leaving: false,
     };
 
     for (node, asn, router_id) in [

@@ -81,8 +81,12 @@ fn selected_at(mesh: &mut Mesh, frontend: &str, scope: u8) -> Vec<Backend> {
 }
 
 fn remote_service(cluster_name: &str, addresses: &[&str]) -> Record {
+    named_remote_service(cluster_name, "shop/cart", addresses)
+}
+
+fn named_remote_service(cluster_name: &str, name: &str, addresses: &[&str]) -> Record {
     let backends: Vec<_> = addresses.iter().map(|text| (*text, vec![HTTP])).collect();
-    service_record(cluster_name, "shop/cart", &backends)
+    service_record(cluster_name, name, &backends)
 }
 
 /// Returns a mesh with a Maglev service that has these weights for the clusters a, b and c.
@@ -99,6 +103,10 @@ fn mesh_with_weights(weights: &[u32], min_healthy_percent: u8) -> Mesh {
 
 /// Returns a mesh with a Maglev service that has two backends each in a and b, and one in c.
 fn mesh_with_maglev(balance: LoadBalancing) -> Mesh {
+    mesh_with_service("shop/cart", balance)
+}
+
+fn mesh_with_service(name: &str, balance: LoadBalancing) -> Mesh {
     let service = LocalService {
         addresses: vec![ip(VIP)],
         ports: vec![local_port(HTTP)],
@@ -120,9 +128,9 @@ fn mesh_with_maglev(balance: LoadBalancing) -> Mesh {
     };
 
     mesh_with_nodes([
-        local_service("shop/cart", &service),
-        remote_service("b", &[ON_B1, ON_B2]),
-        remote_service("c", &[ON_C1]),
+        local_service(name, &service),
+        named_remote_service("b", name, &[ON_B1, ON_B2]),
+        named_remote_service("c", name, &[ON_C1]),
     ])
 }
 
@@ -499,6 +507,41 @@ fn the_second_choice_is_the_backend_that_a_connection_had_before_a_drain() {
                 );
                 assert_eq!(second_choice.has_dsr, 1);
             }
+        }
+    }
+}
+
+#[test]
+fn a_cordoned_node_keeps_only_the_open_connections_of_a_gateway() {
+    // Each row has the service, the cordoned node, its backend, and whether it gets new connections.
+    let rows = [
+        ("shop/landbridge-gateway-door", ("a", "a2"), ON_A2, false),
+        ("shop/landbridge-gateway-door", ("b", "b1"), ON_B1, false),
+        ("shop/cart", ("b", "b1"), ON_B1, true),
+    ];
+
+    for (name, (cluster_name, node_name), backend, gets_new_connections) in rows {
+        let mut mesh = mesh_with_service(name, LoadBalancing::default());
+        mesh.settings_mut().dsr.clusters = [cluster("b"), cluster("c")].into();
+        let owners = selected_at(&mut mesh, EXTERNAL_IP, ServiceKey::EXTERNAL);
+
+        let (.., node_ip, pod_cidr) = NODES.iter().find(|node| node.1 == node_name).unwrap();
+        let mut record = mesh_node(&node_ref(cluster_name, node_name), ip(node_ip)).record();
+        record.ipv4_pod_cidrs = vec![pod_cidr.parse().unwrap()];
+        record.mark_as_leaving();
+        put(&mut mesh, &node_record(cluster_name, &record)).unwrap();
+
+        let first_choices = selected_at(&mut mesh, EXTERNAL_IP, ServiceKey::EXTERNAL);
+        let is_cordoned = |choice: &Backend| choice.address == address(backend);
+        assert_eq!(
+            first_choices.iter().any(is_cordoned),
+            gets_new_connections,
+            "{name} on {node_name}"
+        );
+
+        let second_choices = selected_at(&mut mesh, EXTERNAL_IP, ServiceKey::SECOND_CHOICE);
+        for (owner, second_choice) in owners.iter().zip(&second_choices) {
+            assert!(!is_cordoned(owner) || is_cordoned(second_choice), "{name}");
         }
     }
 }

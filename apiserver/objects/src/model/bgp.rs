@@ -14,8 +14,6 @@ mod settings;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
-
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use landbridge_kvstore_schema::{
     BgpAdvertisement, BgpClusterConfig, BgpNodeOverride, BgpPassword, BgpPeerConfig, BgpRecordKind,
@@ -114,13 +112,9 @@ pub fn records(
     let invalid_keys = objects.invalid_objects.keys().filter_map(record_key);
     result.kept_keys.extend(invalid_keys);
 
-    for (name, record) in node_overrides(&objects) {
+    for (name, node_override) in &objects.bgp_node_overrides {
         let key = BgpRecordKind::NodeOverride.key(name).to_string();
-        let is_unread =
-            !objects.bgp_node_overrides.contains_key(name) && result.kept_keys.contains(&key);
-        if !is_unread {
-            result.records.push((key, record.encode()));
-        }
+        result.records.push((key, node_override.record.encode()));
     }
     result.problems.extend(
         configs_without_nodes(&objects)
@@ -153,29 +147,6 @@ pub fn records(
     result.keeps_cluster_config =
         kept_keys.any(|key| BgpRecordKind::ClusterConfig.has_key(key) && is_stored(key));
     result
-}
-
-/// Returns the override objects, and marks the nodes that are about to stop.
-///
-/// A reboot closes the BGP sessions like a restart of the agent, so routers keep the node's routes. FRR
-/// does so even if BFD fails afterwards. The routes therefore have to be a last resort by then.
-fn node_overrides(objects: &Objects) -> BTreeMap<&ObjectName, BgpNodeOverride> {
-    let declared = objects.bgp_node_overrides.iter();
-    let mut records: BTreeMap<_, _> = declared
-        .map(|(name, object)| (name, object.record.clone()))
-        .collect();
-
-    if !objects.bgp_cluster_configs.is_empty() {
-        for name in leaving_nodes(objects) {
-            records.entry(name).or_default().is_leaving = true;
-        }
-    }
-    records
-}
-
-fn leaving_nodes(objects: &Objects) -> impl Iterator<Item = &ObjectName> {
-    let nodes = objects.nodes.values();
-    nodes.filter(|node| node.is_leaving).map(|node| &node.name)
 }
 
 /// Returns the cluster configs that have a node selector, which matches no node.
@@ -243,8 +214,7 @@ pub fn is_same(one: &Objects, other: &Objects, settings: &BgpSettings) -> bool {
     let has_sessions = settings.simple.is_some() || !other.bgp_cluster_configs.is_empty();
     let have_same_nodes = || {
         one.nodes.ptr_eq(&other.nodes)
-            || (leaving_nodes(one).eq(leaving_nodes(other))
-                && configs_without_nodes(one).eq(configs_without_nodes(other)))
+            || configs_without_nodes(one).eq(configs_without_nodes(other))
     };
 
     one.bgp_cluster_configs == other.bgp_cluster_configs

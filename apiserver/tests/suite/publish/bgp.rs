@@ -238,7 +238,6 @@ fn a_deleted_peer_config_stays_as_long_as_a_stored_cluster_config_needs_it() {
 
 #[test]
 fn nodes_decide_about_last_resorts_and_unused_configs() {
-    const OVERRIDE_KEY: &str = "landbridge/local/bgp/node-overrides/a1";
     let not_ready =
         |message: &str| json!([{"type": "Ready", "status": "False", "message": message}]);
 
@@ -270,7 +269,9 @@ fn nodes_decide_about_last_resorts_and_unused_configs() {
         let (records, problems) =
             publish(&objects(&format!("{node}\n---\n{config}")), &facts("a", 1));
 
-        assert_eq!(records.contains_key(OVERRIDE_KEY), is_leaving, "{node}");
+        let mut values = records.values();
+        let is_marked = values.any(|value| value.contains("landbridge.io/leaving"));
+        assert_eq!(is_marked, is_leaving, "{node}");
         assert_eq!(problems.concat().contains("matches no node"), rack == "two");
     }
 }

@@ -16,12 +16,14 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::{LandbridgeRecord, is_default, key};
-use crate::{Area, ClusterName, KeyPrefix, LandbridgeKey, NamespacedName, ObjectName};
+use crate::{Area, ClusterName, KeyPrefix, LandbridgeKey, NamespacedName, Node, ObjectName};
 
 /// The maximum number of steps in a gradual traffic shift. Each step costs every node one write per
 /// service frontend.
 const MAX_STEPS: i64 = 20;
 const MILLIS_PER_SECOND: i64 = 1000;
+/// The annotation in the record of a node that is cordoned or shutting down.
+const LEAVING_ANNOTATION: &str = "landbridge.io/leaving";
 
 /// A gradual traffic shift: a fraction of traffic that changes in steps from a start to an end time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -520,6 +522,18 @@ impl TrafficRecords {
             .get(cluster)
             .into_iter()
             .chain(self.clients.peers.get(cluster))
+    }
+}
+
+impl Node {
+    /// Whether the node is cordoned or shutting down, so that external clients should use other nodes.
+    pub fn is_leaving(&self) -> bool {
+        self.annotations.contains_key(LEAVING_ANNOTATION)
+    }
+
+    pub fn mark_as_leaving(&mut self) {
+        self.annotations
+            .insert(LEAVING_ANNOTATION.to_owned(), "true".to_owned());
     }
 }
 

@@ -208,10 +208,7 @@ impl NodeOverride {
             instances.insert(instance.name, instance_override);
         }
 
-        let record = BgpNodeOverride {
-            instances,
-            is_leaving: false,
-        };
+        let record = BgpNodeOverride { instances };
         Ok(Self { name, record })
     }
 }

@@ -19,7 +19,7 @@ use crate::model::annotations::{FORWARDING_MODE, REQUESTED_ADDRESSES};
 use crate::model::{Endpoint, EndpointSlice, Kind, Pod, Readiness, Service};
 
 /// The name prefix of a Gateway's Service.
-pub const SERVICE_PREFIX: &str = "landbridge-gateway-";
+pub const SERVICE_PREFIX: &str = schema::Gateway::SERVICE_PREFIX;
 /// Marks the Services that Landbridge has created, with the name of their Gateway.
 pub const SERVICE_LABEL: &str = "landbridge.io/gateway";
 /// The standard label for resources that are generated for a Gateway (GEP-1762).

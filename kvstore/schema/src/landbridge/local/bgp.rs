@@ -382,9 +382,6 @@ impl fmt::Display for Community {
 pub struct BgpNodeOverride {
     /// The overrides by the name of the [`BgpInstance`].
     pub instances: BTreeMap<String, BgpInstanceOverride>,
-    /// Whether the node is cordoned or shutting down, so that routers should prefer other nodes.
-    #[serde(skip_serializing_if = "is_default")]
-    pub is_leaving: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

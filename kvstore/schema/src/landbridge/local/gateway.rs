@@ -167,6 +167,9 @@ impl fmt::Display for RoutingKey {
 }
 
 impl Gateway {
+    /// The name prefix of a Gateway's Service.
+    pub const SERVICE_PREFIX: &str = "landbridge-gateway-";
+
     /// Returns the pod name that represents a Gateway on `node`, where the Gateway is networked
     /// like a pod. Returns `None` if the name would be too long.
     pub fn pod(gateway: &NamespacedName, node: &ObjectName) -> Option<NamespacedName> {
