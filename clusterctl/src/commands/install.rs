@@ -108,7 +108,7 @@ impl Settings {
         let Normalized {
             values,
             without_effect,
-        } = values::normalized(values::read(&self.values, &self.set)?);
+        } = values::normalized(values::read(&self.values, &self.set)?)?;
         if !without_effect.is_empty() {
             eprintln!(
                 "{} these values have no effect in Landbridge: {}",

@@ -516,18 +516,15 @@ impl Values {
     /// Merges layers of values over the chart's defaults. Later layers take precedence.
     ///
     /// # Errors
-    /// If a value is unknown to the chart or has the wrong type.
+    /// If a value is unknown to the chart, has the wrong type, or asks for a missing feature.
     pub(super) fn new(layers: &[Value]) -> anyhow::Result<Self> {
         let mut values: Value =
             serde_saphyr::from_str(&defaults()).context("the chart's values.yaml is invalid")?;
         for layer in layers {
-            merge(&mut values, &normalized(layer.clone()).values);
+            merge(&mut values, &normalized(layer.clone())?.values);
         }
         remove_nulls(&mut values);
 
-        for fixed in FixedValue::all() {
-            fixed.check(&values)?;
-        }
         serde_path_to_error::deserialize(values).context("invalid value for the chart")
     }
 
@@ -687,13 +684,15 @@ pub(super) struct Normalized {
 
 /// Converts the alternative forms of chart values that Cilium accepts, such as a list of devices
 /// or a port in quotes, to the form that this chart expects. Removes values that have no effect.
-pub(super) fn normalized(mut values: Value) -> Normalized {
-    let accepted = FixedValue::all().filter(|fixed| fixed.check(&values).is_ok());
-    let fixed_paths: Vec<_> = accepted.map(|fixed| fixed.ignored_path()).collect();
+///
+/// # Errors
+/// If a value switches on a feature that Landbridge lacks.
+pub(super) fn normalized(mut values: Value) -> anyhow::Result<Normalized> {
+    for fixed in FixedValue::all() {
+        fixed.check(&values)?;
+    }
 
-    let without_effect = WITHOUT_EFFECT
-        .lines()
-        .chain(fixed_paths)
+    let without_effect = ignored_paths()
         .filter(|path| remove_value(&mut values, path))
         .collect();
 
@@ -720,10 +719,16 @@ pub(super) fn normalized(mut values: Value) -> Normalized {
             };
         }
     }
-    Normalized {
+    Ok(Normalized {
         values,
         without_effect,
-    }
+    })
+}
+
+/// Returns the dotted paths of all values that are accepted but ignored.
+fn ignored_paths() -> impl Iterator<Item = &'static str> {
+    let fixed_paths = FixedValue::all().map(|fixed| fixed.ignored_path());
+    WITHOUT_EFFECT.lines().chain(fixed_paths)
 }
 
 /// Removes the value at a path such as `hubble.export.static`, and each parent that held nothing
@@ -870,7 +875,7 @@ mod tests {
             "bpf": {"masquerade": false, "natMax": 1024}, "operator": {"replicas": 1}, "hubble": {"ui": {"enabled": true}},
         });
         assert_eq!(
-            normalized(given.clone()).without_effect,
+            normalized(given.clone()).unwrap().without_effect,
             ["bpf.masquerade", "operator"]
         );
         let values = Values::new(&[json!({"k8sServiceHost": "found"}), given]).unwrap();
@@ -889,13 +894,15 @@ mod tests {
     fn a_missing_feature_is_accepted_only_while_it_is_off() {
         let off = json!({
             "egressGateway": {"enabled": false},
+            "extraArgs": {},
             "ingressController": {"loadbalancerMode": "shared"},
             "policyEnforcementMode": "default",
         });
         assert_eq!(
-            normalized(off.clone()).without_effect,
+            normalized(off.clone()).unwrap().without_effect,
             [
                 "egressGateway",
+                "extraArgs",
                 "ingressController",
                 "policyEnforcementMode"
             ]
@@ -911,6 +918,15 @@ mod tests {
                 json!({"policyEnforcementMode": "always"}),
                 "only \"default\", and not \"always\"",
             ),
+            // The rest of this section has no effect.
+            (
+                json!({"daemon": {"enableSourceIPVerification": false}}),
+                "only true, and not false",
+            ),
+            (
+                json!({"clustermesh": {"config": {"clusters": [{"tls": {"key": "secret"}}]}}}),
+                "clustermesh.config.clusters: Landbridge supports only []; remove",
+            ),
         ] {
             let error = Values::new(&[given]).unwrap_err().to_string();
             assert!(error.contains(expected), "{error}");
@@ -919,12 +935,11 @@ mod tests {
 
     #[test]
     fn each_ignored_value_is_accepted_alone() {
-        let fixed = FixedValue::all().map(|fixed| fixed.ignored_path());
-        for path in WITHOUT_EFFECT.lines().chain(fixed) {
+        for path in ignored_paths() {
             let nest = |value, name: &str| json!({name: value});
             let given = path.rsplit('.').fold(Value::Null, nest);
 
-            let remaining = normalized(given).values;
+            let remaining = normalized(given).unwrap().values;
             assert_eq!(remaining, json!({}), "{path}");
         }
     }
@@ -988,23 +1003,32 @@ mod tests {
         let mut schema =
             serde_json::to_value(generator.into_generator().into_root_schema_for::<Values>())
                 .unwrap();
-        let ignored = WITHOUT_EFFECT.lines().chain(PARENT_CHART_VALUES);
-        let ignored = ignored.map(|path| (path, json!(true)));
-        let fixed = FixedValue::all().map(|fixed| (fixed.ignored_path(), fixed.schema()));
-        for (path, field_schema) in ignored.chain(fixed) {
-            let field = path
-                .split('.')
-                .fold(&mut schema, |parent, name| &mut parent["properties"][name]);
-            assert!(field.is_null(), "{path} has an effect");
-            *field = field_schema;
+
+        let is_in_ignored_section =
+            |path: &str| ignored_paths().any(|section| path.starts_with(&format!("{section}.")));
+        for path in ignored_paths().chain(PARENT_CHART_VALUES) {
+            if !is_in_ignored_section(path) {
+                let field = field_schema(&mut schema, path);
+                assert!(field.is_null(), "{path} has an effect, or is listed twice");
+                *field = json!(true);
+            }
+        }
+
+        if std::env::var_os("LANDBRIDGE_WRITE_DOCS").is_some() {
+            fs::write(&path, format!("{schema:#}\n")).unwrap();
         }
         let current = fs::read_to_string(&path).unwrap_or_default();
         let current: Value = serde_json::from_str(&current).unwrap_or_default();
-        assert_eq!(
-            current,
-            schema,
-            "write this to {}:\n{schema:#}",
+        assert!(
+            current == schema,
+            "{} is outdated: run this test with LANDBRIDGE_WRITE_DOCS=1",
             path.display()
         );
+    }
+
+    /// Returns the part of a JSON schema that describes the value at a dotted path.
+    fn field_schema<'a>(schema: &'a mut Value, path: &str) -> &'a mut Value {
+        let names = path.split('.');
+        names.fold(schema, |parent, name| &mut parent["properties"][name])
     }
 }

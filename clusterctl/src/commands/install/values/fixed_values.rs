@@ -35,24 +35,30 @@ impl FixedValue {
         let Self { path, accepted } = self;
 
         let given = path.split('.').fold(values, |parent, name| &parent[name]);
-        if !given.is_null() && given != accepted {
-            bail!(
-                "{path}: Landbridge supports only {accepted}, and not {given}; remove the value if the cluster does \
-                 not depend on it"
-            );
+        if given.is_null() || given == accepted || (is_empty(given) && is_empty(accepted)) {
+            return Ok(());
         }
-        Ok(())
-    }
 
-    /// Returns the JSON schema for [`Self::ignored_path`].
-    #[cfg(test)]
-    pub(super) fn schema(&self) -> Value {
-        let constant = serde_json::json!({"const": self.accepted});
-        if self.ignored_path() == self.path {
-            constant
-        } else {
-            serde_json::json!({"properties": {"enabled": constant}})
-        }
+        // A list or a map may hold private keys, so only other values are repeated.
+        let refused = match given {
+            Value::Array(_) | Value::Object(_) => String::new(),
+            _ => format!(", and not {given}"),
+        };
+        bail!(
+            "{path}: Landbridge supports only {accepted}{refused}; remove the value, or keep Cilium if the cluster \
+             needs the feature"
+        );
+    }
+}
+
+/// Whether a value is an empty string, list or map. Cilium's versions differ in which of them they
+/// use for a value that is not set.
+fn is_empty(value: &Value) -> bool {
+    match value {
+        Value::String(text) => text.is_empty(),
+        Value::Array(items) => items.is_empty(),
+        Value::Object(fields) => fields.is_empty(),
+        _ => false,
     }
 }
 
