@@ -137,6 +137,12 @@ mod full {
                 "bgpControlPlane.enabled=true",
             ),
             (
+                r#"{"agent": true, "cgroup": {"hostRoot": "/run/cilium/cgroupv2"}, "cni": {"chainingMode": null}, "routingMode": "",
+                "enableIPv4Masquerade": null, "priorityClassName": "", "encryption": {"type": "ipsec"}, "extraArgs": []}"#,
+                COMPLETE,
+                "localRedirectPolicies.enabled=true",
+            ),
+            (
                 others,
                 COMPLETE,
                 "apiserver.replicas=5,k8sServiceHost=hostIP,maxUnavailable=10%,image.tag=x",

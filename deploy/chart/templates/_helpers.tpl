@@ -35,7 +35,7 @@
 {{- if eq .Values.k8sServiceHost "auto" }}
 {{- with (lookup "discovery.k8s.io/v1" "EndpointSlice" "default" "kubernetes").endpoints }}{{ index (index . 0).addresses 0 }}{{ end }}
 {{- else }}
-{{- .Values.k8sServiceHost }}
+{{- .Values.k8sServiceHost | default "" }}
 {{- end }}
 {{- end -}}
 

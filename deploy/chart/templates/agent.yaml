@@ -25,6 +25,9 @@
 {{- if not (or .Values.cleanup .Values.ipam.operator.clusterPoolIPv4PodCIDRList .Values.ipam.operator.clusterPoolIPv6PodCIDRList) }}
 {{- fail "ipam.operator.clusterPoolIPv4PodCIDRList: set it to the range of your cluster's pod addresses, such as {10.1.0.0/16}" }}
 {{- end }}
+{{- if and .Values.encryption.enabled (ne .Values.encryption.type "wireguard") }}
+{{- fail "encryption.type: Landbridge does not support IPsec; set it to wireguard" }}
+{{- end }}
 {{- if hasSuffix "/cilium" .Values.image.repository }}
 {{- fail "image.repository: this is Cilium's image; remove the values under image, or name the image of Landbridge" }}
 {{- end }}
@@ -55,7 +58,7 @@ spec:
     spec:
       serviceAccountName: landbridge-agent
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      priorityClassName: {{ toJson .Values.priorityClassName }}
+      priorityClassName: {{ .Values.priorityClassName | default "system-node-critical" | toJson }}
       hostNetwork: true
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.nodeSelector | toJson }}
       {{- with .Values.affinity }}
@@ -159,7 +162,7 @@ spec:
             - {name: LANDBRIDGE_AGENT_TUNNEL_PORT, value: {{ .Values.tunnelPort | quote }}}
             {{- end }}
             - {name: LANDBRIDGE_AGENT_NODE_PORT_RANGE, value: {{ quote .Values.nodePort.range }}}
-            - {name: LANDBRIDGE_AGENT_MASQUERADE, value: {{ .Values.enableIPv4Masquerade | quote }}}
+            - {name: LANDBRIDGE_AGENT_MASQUERADE, value: {{ ne (toJson .Values.enableIPv4Masquerade) "false" | quote }}}
             - {name: LANDBRIDGE_AGENT_HOST_SOCKETS_ONLY, value: {{ .Values.socketLB.hostNamespaceOnly | quote }}}
             - {name: LANDBRIDGE_AGENT_LOCALHOST_NODE_PORTS, value: {{ .Values.nodePort.localhost | quote }}}
             - {name: LANDBRIDGE_AGENT_ACCELERATION, value: {{ .Values.loadBalancer.acceleration | quote }}}
@@ -189,7 +192,9 @@ spec:
             - {{ toJson . }}
             {{- end }}
             {{- end }}
-          resources: {{ .Values.agent.resources | default .Values.resources | default (dict) | toJson }}
+          # In Cilium's values, `agent` is `true`.
+          {{- $resources := and (kindIs "map" .Values.agent) .Values.agent.resources }}
+          resources: {{ $resources | default .Values.resources | default (dict) | toJson }}
           # On a new node, the port only opens once a pod CIDR has been allocated.
           startupProbe: {httpGet: {host: 127.0.0.1, port: 9879, path: /healthz}, periodSeconds: 1, failureThreshold: 300}
           readinessProbe: {httpGet: {host: 127.0.0.1, port: 9879, path: /readyz}, periodSeconds: 2}
@@ -225,7 +230,8 @@ spec:
         - {name: run, hostPath: {path: /run, type: Directory}}
         - {name: lib, hostPath: {path: /var/lib, type: Directory}}
         {{- else }}
-        - {name: cgroup, hostPath: {path: {{ toJson .Values.cgroup.hostRoot }}, type: Directory}}
+        # Only Cilium's agent mounts the cgroups at the default path of its chart.
+        - {name: cgroup, hostPath: {path: {{ toJson .Values.cgroup.hostRoot | replace "\"/run/cilium/cgroupv2\"" "\"/sys/fs/cgroup\"" }}, type: Directory}}
         - {name: run, hostPath: {path: /run/landbridge, type: DirectoryOrCreate}}
         - {name: lib, hostPath: {path: /var/lib/landbridge/agent, type: DirectoryOrCreate}}
         - {name: network-namespaces, hostPath: {path: /run/netns, type: DirectoryOrCreate}}

@@ -21,7 +21,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       imagePullSecrets: {{ toJson .Values.imagePullSecrets }}
-      priorityClassName: {{ toJson .Values.priorityClassName }}
+      priorityClassName: {{ .Values.priorityClassName | default "system-node-critical" | toJson }}
       # The proxy needs no pod IP, and leaves the host network namespace at startup.
       hostNetwork: true
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.nodeSelector | toJson }}

@@ -196,12 +196,14 @@ mod tests {
     }
 
     #[test]
-    fn the_chart_refuses_values_under_which_no_pod_would_start() {
+    fn the_chart_refuses_values_that_cannot_work() {
         let pod_cidr = "ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
         let cilium_image = format!("{pod_cidr},image.repository=example.org/cilium/cilium");
+        let ipsec = format!("{pod_cidr},encryption.enabled=true,encryption.type=ipsec");
         for (assignments, expected) in [
             ("cluster.name=a", "clusterPoolIPv4PodCIDRList"),
             (&cilium_image, "Cilium's image"),
+            (&ipsec, "set it to wireguard"),
         ] {
             let assignments = [format!("k8sServiceHost=api,{assignments}")];
             let given = values::read(&[], &assignments).unwrap();

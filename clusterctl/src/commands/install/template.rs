@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 /// The template function that stands in for Helm's `.Files.Get`, as `gotmpl` has no method calls.
 const GET_FILE: &str = "getFile";
-const FUNCTIONS: [&str; 23] = [
+const FUNCTIONS: [&str; 24] = [
     "add",
     "add1",
     "concat",
@@ -27,6 +27,7 @@ const FUNCTIONS: [&str; 23] = [
     "include",
     "int",
     "join",
+    "kindIs",
     "merge",
     "nindent",
     "prepend",
@@ -116,6 +117,7 @@ fn call(
         ("has", [value, Array(values)]) => values.contains(value).into(),
         ("hasKey", [Object(fields), Text(name)]) => fields.contains_key(name).into(),
         ("hasSuffix", [Text(suffix), Text(whole)]) => whole.ends_with(suffix).into(),
+        ("kindIs", [Text(kind), value]) if kind == "map" => value.is_object().into(),
         ("list", values) => values.into(),
         // Helm's `lookup` always returns an empty list here, as with `helm template`. Instead,
         // `clusterctl install` sets the chart values that depend on the cluster.

@@ -34,6 +34,11 @@ pub(super) fn defaults() -> String {
     include_str!("../../../../deploy/chart/values.yaml")
         .replace(LOCAL_IMAGE_REPOSITORY, IMAGE_REPOSITORY)
 }
+
+fn default_values() -> anyhow::Result<Value> {
+    serde_saphyr::from_str(&defaults()).context("the chart's values.yaml is invalid")
+}
+
 /// Values from Cilium's chart and from earlier versions that are accepted but ignored, one per
 /// line.
 const WITHOUT_EFFECT: &str = include_str!("../../../../deploy/chart/without-effect.txt");
@@ -41,6 +46,21 @@ const WITHOUT_EFFECT: &str = include_str!("../../../../deploy/chart/without-effe
 /// Values that a subchart receives from its parent chart. Helm adds `global`, and `enabled` is the
 /// usual `condition` of a dependency.
 const PARENT_CHART_VALUES: [&str; 2] = ["global", "enabled"];
+
+/// The settings with which Cilium's `values.yaml` asks for the default behaviour, each as a path and
+/// JSON. They select the default of this chart.
+const PLACEHOLDERS: [(&str, &str); 7] = [
+    ("agent", "true"),
+    // Only Cilium's agent mounts the cgroups there.
+    ("cgroup.hostRoot", r#""/run/cilium/cgroupv2""#),
+    ("cni.chainingMode", "null"),
+    ("enableIPv4Masquerade", "null"),
+    ("k8sServiceHost", "null"),
+    ("priorityClassName", r#""""#),
+    ("routingMode", r#""""#),
+];
+/// The values among [`PLACEHOLDERS`] for which `clusterctl` detects a default in the cluster.
+const DETECTED_VALUES: [&str; 2] = ["cgroup.hostRoot", "k8sServiceHost"];
 
 /// The upper limit for the proxy's drain timeout: one week. A larger value was probably given in
 /// milliseconds by mistake.
@@ -219,6 +239,8 @@ enum TunnelProtocol {
 #[serde(rename_all = "lowercase")]
 enum EncryptionType {
     Wireguard,
+    /// The default of Cilium's chart. It is accepted only while encryption is off.
+    Ipsec,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -518,8 +540,7 @@ impl Values {
     /// # Errors
     /// If a value is unknown to the chart, has the wrong type, or asks for a missing feature.
     pub(super) fn new(layers: &[Value]) -> anyhow::Result<Self> {
-        let mut values: Value =
-            serde_saphyr::from_str(&defaults()).context("the chart's values.yaml is invalid")?;
+        let mut values = default_values()?;
         for layer in layers {
             merge(&mut values, &normalized(layer.clone())?.values);
         }
@@ -696,6 +717,8 @@ pub(super) fn normalized(mut values: Value) -> anyhow::Result<Normalized> {
         .filter(|path| remove_value(&mut values, path))
         .collect();
 
+    replace_placeholders(&mut values)?;
+
     if let Some(values) = values.as_object_mut() {
         // Drop `k8sServiceHost: auto` and an empty `k8sServicePort`, so that they do not override
         // the Kubernetes API address that was detected in the cluster.
@@ -723,6 +746,28 @@ pub(super) fn normalized(mut values: Value) -> anyhow::Result<Normalized> {
         values,
         without_effect,
     })
+}
+
+/// Replaces each of Cilium's [`PLACEHOLDERS`] with the default of this chart, which then overrides an
+/// installed value, as it does with Helm.
+fn replace_placeholders(values: &mut Value) -> anyhow::Result<()> {
+    for (path, placeholder) in PLACEHOLDERS {
+        let pointer = format!("/{}", path.replace('.', "/"));
+        let Some(given) = values.pointer_mut(&pointer) else {
+            continue;
+        };
+        if *given != serde_json::from_str::<Value>(placeholder)? {
+            continue;
+        }
+
+        if DETECTED_VALUES.contains(&path) {
+            remove_value(values, path);
+        } else {
+            let default = default_values()?.pointer(&pointer).cloned();
+            *given = default.unwrap_or_default();
+        }
+    }
+    Ok(())
 }
 
 /// Returns the dotted paths of all values that are accepted but ignored.
@@ -891,6 +936,25 @@ mod tests {
     }
 
     #[test]
+    fn the_placeholders_of_cilium_select_the_defaults() {
+        let defaults = json!(Values::new(&[]).unwrap());
+
+        for (path, placeholder) in PLACEHOLDERS {
+            let nest = |value, name: &str| json!({name: value});
+            let placeholder = serde_json::from_str(placeholder).unwrap();
+            let given = path.rsplit('.').fold(placeholder, nest);
+
+            assert_eq!(json!(Values::new(&[given]).unwrap()), defaults, "{path}");
+        }
+
+        let earlier = json!({"routingMode": "native", "k8sServiceHost": "detected"});
+        let given = json!({"routingMode": "", "k8sServiceHost": null});
+        let values = json!(Values::new(&[earlier, given]).unwrap());
+        assert_eq!(values["routingMode"], "tunnel");
+        assert_eq!(values["k8sServiceHost"], "detected");
+    }
+
+    #[test]
     fn a_missing_feature_is_accepted_only_while_it_is_off() {
         let off = json!({
             "egressGateway": {"enabled": false},
@@ -964,7 +1028,7 @@ mod tests {
             ("cluster.id=256", "256 is not in 1 to 255"),
             ("cluster.id=x", "cluster.id: invalid type"),
             ("cleanup=true", "clusterctl uninstall"),
-            ("encryption.type=ipsec", "expected `wireguard`"),
+            ("encryption.type=ztunnel", "expected `wireguard`"),
             ("routingMode=magic", "`tunnel` or `native`"),
             (
                 "ipam.operator.clusterPoolIPv4PodCIDRList={}",
@@ -1014,6 +1078,14 @@ mod tests {
             }
         }
 
+        for (path, placeholder) in PLACEHOLDERS {
+            allow_placeholder(
+                &mut schema,
+                path,
+                &serde_json::from_str(placeholder).unwrap(),
+            );
+        }
+
         if std::env::var_os("LANDBRIDGE_WRITE_DOCS").is_some() {
             fs::write(&path, format!("{schema:#}\n")).unwrap();
         }
@@ -1024,6 +1096,22 @@ mod tests {
             "{} is outdated: run this test with LANDBRIDGE_WRITE_DOCS=1",
             path.display()
         );
+    }
+
+    fn allow_placeholder(schema: &mut Value, path: &str, placeholder: &Value) {
+        if !placeholder.is_null() {
+            let field = field_schema(schema, path);
+            *field = json!({"anyOf": [field.take(), {"const": placeholder}]});
+            return;
+        }
+
+        // Helm deletes a value that is null before it validates the others.
+        let (parent, name) = match path.rsplit_once('.') {
+            Some((parent_path, name)) => (field_schema(schema, parent_path), name),
+            None => (schema, path),
+        };
+        let required = parent["required"].as_array_mut().unwrap();
+        required.retain(|required_name| required_name != name);
     }
 
     /// Returns the part of a JSON schema that describes the value at a dotted path.
