@@ -69,8 +69,15 @@ ipam:
   operator:
     # IPv4 pod CIDRs. Nodes without a pod CIDR are allocated a subnet of the first entry.
     clusterPoolIPv4PodCIDRList: []
-    # IPv6 pod CIDRs, used in the same way. At least one of the two lists is required.
+    # IPv6 pod CIDRs, used in the same way. If both lists are empty, the pod CIDRs are those of
+    # kube-controller-manager, which `helm template` cannot look up.
     clusterPoolIPv6PodCIDRList: []
+ipv4:
+  # Whether pods get IPv4 addresses. By default, they do if there is an IPv4 pod CIDR
+  enabled: null
+ipv6:
+  # Whether pods get IPv6 addresses. By default, they do if there is an IPv6 pod CIDR
+  enabled: null
 
 image:
   # Image repository. The image archive of a release has this name. If you use your own registry,
@@ -205,6 +212,8 @@ nodePort:
   range: 30000-32767
 # Masquerade pod traffic that leaves all connected clusters
 enableIPv4Masquerade: true
+# The same for IPv6. Defaults to `enableIPv4Masquerade`, and must equal it in a dual-stack cluster
+enableIPv6Masquerade: null
 # Report traffic that policies deny, but forward it
 policyAuditMode: false
 hostFirewall:

@@ -143,6 +143,13 @@ mod full {
                 "localRedirectPolicies.enabled=true",
             ),
             (
+                r#"{"ipam": {"operator": {"clusterPoolIPv6PodCIDRList": "fd10:1::/56 fd10:2::/56"}}}"#,
+                COMPLETE,
+                "ipv4.enabled=false,ipv6.enabled=true",
+            ),
+            // This is how Helm sees the values of an earlier version with `--reuse-values`.
+            ("{}", COMPLETE, "ipv4=null,ipv6=null"),
+            (
                 others,
                 COMPLETE,
                 "apiserver.replicas=5,k8sServiceHost=hostIP,maxUnavailable=10%,image.tag=x",

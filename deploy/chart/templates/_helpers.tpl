@@ -7,9 +7,64 @@
 {{ merge (dict "app.kubernetes.io/part-of" "landbridge") . | toJson }}
 {{- end -}}
 
+{{- /*
+The pod CIDRs of the IP families that are not switched off, separated by commas. Cilium also accepts a string in place of
+each list, and needs no list if the control plane allocates the pod CIDRs.
+*/ -}}
+{{- define "landbridge.podCIDRs" -}}
+{{- $cidrs := "" }}
+{{- with .Values.ipam.operator }}
+{{- $ipv4 := join "," .clusterPoolIPv4PodCIDRList }}
+{{- $ipv6 := join "," .clusterPoolIPv6PodCIDRList }}
+{{- $cidrs = printf "%s,%s" $ipv4 $ipv6 | replace " " "," }}
+{{- end }}
+{{- /* Beside another CNI, the control plane's CIDRs are not the ones that Landbridge needs. */}}
+{{- if and (eq $cidrs ",") (not .Values.migration.enabled) (eq (include "landbridge.isChained" .) "false") }}
+{{- $cidrs = include "landbridge.controlPlanePodCIDRs" . }}
+{{- end }}
+{{- $separator := "" }}
+{{- range splitList "," $cidrs }}
+{{- /* After `helm upgrade --reuse-values`, these sections may be missing. */}}
+{{- $isEnabled := ($.Values.ipv4).enabled }}
+{{- if contains ":" . }}{{ $isEnabled = ($.Values.ipv6).enabled }}{{ end }}
+{{- if and . (ne (toJson $isEnabled) "false") }}{{ $separator }}{{ . }}{{ $separator = "," }}{{ end }}
+{{- end }}
+{{- end -}}
+
+{{- /* The pod CIDRs of kube-controller-manager. Empty if it does not run in a pod, and with `helm template`. */ -}}
+{{- define "landbridge.controlPlanePodCIDRs" -}}
+{{- $cidrs := "" }}
+{{- range (lookup "v1" "Pod" "kube-system" "").items }}
+{{- $labels := .metadata.labels | default dict }}
+{{- /* Older versions of Talos set only the second label. */}}
+{{- if has "kube-controller-manager" (list (index $labels "component") (index $labels "k8s-app")) }}
+{{- range .spec.containers }}
+{{- range concat (.command | default list) (.args | default list) }}
+{{- if hasPrefix "--cluster-cidr=" . }}{{ $cidrs = replace "--cluster-cidr=" "" . | replace " " "" }}{{ end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- $cidrs }}
+{{- end -}}
+
+{{- /* Whether IPv4 traffic is masqueraded: true or false. */ -}}
+{{- define "landbridge.masqueradesIPv4" -}}
+{{ ne (toJson .Values.enableIPv4Masquerade) "false" }}
+{{- end -}}
+
+{{- /* Whether IPv6 traffic is masqueraded: true or false. */ -}}
+{{- define "landbridge.masqueradesIPv6" -}}
+{{- if eq (toJson .Values.enableIPv6Masquerade) "null" }}
+{{- include "landbridge.masqueradesIPv4" . }}
+{{- else }}
+{{- .Values.enableIPv6Masquerade }}
+{{- end }}
+{{- end -}}
+
 {{- /* All addresses of a node, to listen on. */ -}}
 {{- define "landbridge.anyAddress" -}}
-{{ if .Values.ipam.operator.clusterPoolIPv4PodCIDRList }}0.0.0.0{{ else }}[::]{{ end }}
+{{ if contains "." (include "landbridge.podCIDRs" .) }}0.0.0.0{{ else }}[::]{{ end }}
 {{- end -}}
 
 {{- /* The number of apiservers. `helm template` sees no nodes, and expects at least three. */ -}}

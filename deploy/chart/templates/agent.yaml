@@ -22,8 +22,26 @@
 {{- if and .Values.etcd.endpoints (not .Values.etcd.enabled) (not (has "https://CHANGE-ME:2379" .Values.etcd.endpoints)) }}
 {{- fail "etcd.endpoints: also set etcd.enabled=true, or remove them" }}
 {{- end }}
-{{- if not (or .Values.cleanup .Values.ipam.operator.clusterPoolIPv4PodCIDRList .Values.ipam.operator.clusterPoolIPv6PodCIDRList) }}
+{{- if not .Values.cleanup }}
+{{- $podCIDRs := include "landbridge.podCIDRs" . }}
+{{- if and (.Values.ipv6).enabled (not (contains ":" $podCIDRs)) }}
+{{- fail "ipam.operator.clusterPoolIPv6PodCIDRList: ipv6.enabled is true, so set it to the range of your cluster's IPv6 pod addresses, such as {fd10:1::/48}" }}
+{{- end }}
+{{- if or (not $podCIDRs) (and (.Values.ipv4).enabled (not (contains "." $podCIDRs))) }}
 {{- fail "ipam.operator.clusterPoolIPv4PodCIDRList: set it to the range of your cluster's pod addresses, such as {10.1.0.0/16}" }}
+{{- end }}
+{{- if and (eq .Values.ipam.mode "cluster-pool") (eq (include "landbridge.isChained" .) "false") }}
+{{- range splitList "," $podCIDRs }}
+{{- $nodeLength := 24 }}
+{{- if contains ":" . }}{{ $nodeLength = 64 }}{{ end }}
+{{- if gt (int (index (splitList "/" .) 1)) $nodeLength }}
+{{- fail (printf "ipam.operator: the pod CIDR %s is too small, because each node gets a /%d; use a larger range" . $nodeLength) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- if and (contains "." $podCIDRs) (contains ":" $podCIDRs) (ne (include "landbridge.masqueradesIPv4" .) (include "landbridge.masqueradesIPv6" .)) }}
+{{- fail "enableIPv6Masquerade: Landbridge masquerades both IP families or neither; remove the value, or make it equal to enableIPv4Masquerade" }}
+{{- end }}
 {{- end }}
 {{- if and .Values.encryption.enabled (ne .Values.encryption.type "wireguard") }}
 {{- fail "encryption.type: Landbridge does not support IPsec; set it to wireguard" }}
@@ -162,7 +180,11 @@ spec:
             - {name: LANDBRIDGE_AGENT_TUNNEL_PORT, value: {{ .Values.tunnelPort | quote }}}
             {{- end }}
             - {name: LANDBRIDGE_AGENT_NODE_PORT_RANGE, value: {{ quote .Values.nodePort.range }}}
-            - {name: LANDBRIDGE_AGENT_MASQUERADE, value: {{ ne (toJson .Values.enableIPv4Masquerade) "false" | quote }}}
+            {{- if contains "." (include "landbridge.podCIDRs" .) }}
+            - {name: LANDBRIDGE_AGENT_MASQUERADE, value: {{ include "landbridge.masqueradesIPv4" . | quote }}}
+            {{- else }}
+            - {name: LANDBRIDGE_AGENT_MASQUERADE, value: {{ include "landbridge.masqueradesIPv6" . | quote }}}
+            {{- end }}
             - {name: LANDBRIDGE_AGENT_HOST_SOCKETS_ONLY, value: {{ .Values.socketLB.hostNamespaceOnly | quote }}}
             - {name: LANDBRIDGE_AGENT_LOCALHOST_NODE_PORTS, value: {{ .Values.nodePort.localhost | quote }}}
             - {name: LANDBRIDGE_AGENT_ACCELERATION, value: {{ .Values.loadBalancer.acceleration | quote }}}

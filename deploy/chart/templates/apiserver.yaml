@@ -242,10 +242,7 @@ spec:
             {{- end }}
             - {name: LANDBRIDGE_APISERVER_MAX_CLUSTERS, value: {{ .Values.clustermesh.maxConnectedClusters | quote }}}
             - {name: LANDBRIDGE_APISERVER_IPAM, value: {{ if eq (include "landbridge.isChained" .) "true" }}chained{{ else if .Values.migration.enabled }}migration{{ else }}{{ .Values.ipam.mode }}{{ end }}}
-            - name: LANDBRIDGE_APISERVER_POD_CIDR
-              {{- with .Values.ipam.operator }}
-              value: {{ concat .clusterPoolIPv4PodCIDRList .clusterPoolIPv6PodCIDRList | join "," | quote }}
-              {{- end }}
+            - {name: LANDBRIDGE_APISERVER_POD_CIDR, value: {{ include "landbridge.podCIDRs" . | quote }}}
             {{- if .Values.clustermesh.apiserver.publicURLs }}
             - {name: LANDBRIDGE_APISERVER_PUBLIC_URL, value: {{ join "," .Values.clustermesh.apiserver.publicURLs | quote }}}
             {{- end }}

@@ -200,10 +200,19 @@ mod tests {
         let pod_cidr = "ipam.operator.clusterPoolIPv4PodCIDRList={10.1.0.0/16}";
         let cilium_image = format!("{pod_cidr},image.repository=example.org/cilium/cilium");
         let ipsec = format!("{pod_cidr},encryption.enabled=true,encryption.type=ipsec");
+        let dual_stack = format!("{pod_cidr},ipv6.enabled=true");
+        let no_family = format!("{pod_cidr},ipv4.enabled=false");
+        let both_cidrs = format!("{pod_cidr},ipam.operator.clusterPoolIPv6PodCIDRList=fd00::/104");
+        let small_pool = format!("{both_cidrs},ipam.mode=cluster-pool");
+        let one_masqueraded_family = format!("{both_cidrs},enableIPv6Masquerade=false");
         for (assignments, expected) in [
             ("cluster.name=a", "clusterPoolIPv4PodCIDRList"),
             (&cilium_image, "Cilium's image"),
             (&ipsec, "set it to wireguard"),
+            (&dual_stack, "clusterPoolIPv6PodCIDRList"),
+            (&no_family, "clusterPoolIPv4PodCIDRList"),
+            (&small_pool, "fd00::/104 is too small"),
+            (&one_masqueraded_family, "both IP families or neither"),
         ] {
             let assignments = [format!("k8sServiceHost=api,{assignments}")];
             let given = values::read(&[], &assignments).unwrap();
@@ -319,6 +328,40 @@ mod tests {
             assert!(text.contains(expected), "{expected}: {text}");
         }
         assert!(!text.contains("0.0.0.0"), "{text}");
+    }
+
+    #[test]
+    fn an_ip_family_that_is_switched_off_has_no_pod_cidr() {
+        let lists = "ipam.operator.clusterPoolIPv4PodCIDRList=10.1.0.0/16 10.2.0.0/16,\
+                     ipam.operator.clusterPoolIPv6PodCIDRList={fd10:1::/56}";
+
+        for (switch, pod_cidrs) in [
+            ("ipv6.enabled=true", "10.1.0.0/16,10.2.0.0/16,fd10:1::/56"),
+            ("ipv6.enabled=false", "10.1.0.0/16,10.2.0.0/16"),
+            ("ipv4.enabled=false", "fd10:1::/56"),
+        ] {
+            let objects = json!(rendered(&format!("{lists},{switch}"))).to_string();
+            let variable = json!({"name": "LANDBRIDGE_APISERVER_POD_CIDR", "value": pod_cidrs});
+
+            assert!(objects.contains(&variable.to_string()), "{switch}");
+        }
+    }
+
+    #[test]
+    fn masquerading_follows_the_value_of_the_only_ip_family() {
+        let values =
+            "ipam.operator.clusterPoolIPv6PodCIDRList={fd10:1::/56},enableIPv4Masquerade=false";
+
+        for (switches, is_masqueraded) in [
+            ("ipv4.enabled=false", "false"),
+            ("ipv4.enabled=false,enableIPv6Masquerade=true", "true"),
+            ("ipv6.enabled=false,enableIPv6Masquerade=true", "false"),
+        ] {
+            let objects = json!(rendered(&format!("{values},{switches}"))).to_string();
+            let variable = json!({"name": "LANDBRIDGE_AGENT_MASQUERADE", "value": is_masqueraded});
+
+            assert!(objects.contains(&variable.to_string()), "{switches}");
+        }
     }
 
     #[test]

@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 /// The template function that stands in for Helm's `.Files.Get`, as `gotmpl` has no method calls.
 const GET_FILE: &str = "getFile";
-const FUNCTIONS: [&str; 24] = [
+const FUNCTIONS: [&str; 26] = [
     "add",
     "add1",
     "concat",
@@ -21,6 +21,7 @@ const FUNCTIONS: [&str; 24] = [
     "fail",
     "has",
     "hasKey",
+    "hasPrefix",
     "hasSuffix",
     "list",
     "lookup",
@@ -34,6 +35,7 @@ const FUNCTIONS: [&str; 24] = [
     "quote",
     "replace",
     "required",
+    "splitList",
     "toJson",
     GET_FILE,
 ];
@@ -116,6 +118,7 @@ fn call(
         ("fail", [Text(message)]) => bail!("{message}"),
         ("has", [value, Array(values)]) => values.contains(value).into(),
         ("hasKey", [Object(fields), Text(name)]) => fields.contains_key(name).into(),
+        ("hasPrefix", [Text(prefix), Text(whole)]) => whole.starts_with(prefix).into(),
         ("hasSuffix", [Text(suffix), Text(whole)]) => whole.ends_with(suffix).into(),
         ("kindIs", [Text(kind), value]) if kind == "map" => value.is_object().into(),
         ("list", values) => values.into(),
@@ -123,6 +126,7 @@ fn call(
         // `clusterctl install` sets the chart values that depend on the cluster.
         ("lookup", [_, _, _, _]) => json!({"items": []}),
         ("include", [Text(name), data]) => render_named_template(parsed, name, data)?.into(),
+        ("int", [Text(digits)]) => digits.parse::<i64>()?.into(),
         ("int", [value]) => number(value)?.into(),
         ("join", [Text(_), Text(only)]) => only.as_str().into(),
         ("join", [Text(separator), Array(values)]) => values
@@ -150,6 +154,7 @@ fn call(
             ensure!(!value.is_null() && value != "", "{message}");
             value.clone()
         }
+        ("splitList", [Text(separator), Text(whole)]) => whole.split(separator).collect(),
         ("toJson", [value]) => value.to_string().into(),
         (GET_FILE, [Text(path)]) => {
             let file = chart.files.iter().find(|(name, _)| name == path);

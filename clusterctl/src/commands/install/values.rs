@@ -78,6 +78,10 @@ pub(super) struct Values {
     clustermesh: ClusterMesh,
     etcd: Etcd,
     pub(super) ipam: Ipam,
+    #[serde(default)]
+    ipv4: IpFamily,
+    #[serde(default)]
+    ipv6: IpFamily,
     image: Image,
     image_pull_secrets: Vec<Map<String, Value>>,
     #[schemars(pattern(r"^([A-Za-z0-9.-]*|[0-9A-Fa-f.]*:[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*)$"))]
@@ -110,6 +114,8 @@ pub(super) struct Values {
     node_port: NodePort,
     #[serde(rename = "enableIPv4Masquerade")]
     enable_ipv4_masquerade: bool,
+    #[serde(rename = "enableIPv6Masquerade")]
+    enable_ipv6_masquerade: Option<bool>,
     policy_audit_mode: bool,
     host_firewall: HostFirewall,
     encryption: Encryption,
@@ -345,10 +351,18 @@ pub(super) struct Ipam {
 pub(super) struct IpamOperator {
     #[serde(rename = "clusterPoolIPv4PodCIDRList")]
     #[schemars(inner(pattern(r"^[0-9.]+/[0-9]+$")))]
+    #[schemars(extend("type" = ["array", "string"], "pattern" = "^[0-9./ ]*$"))]
     pub(super) ipv4: Vec<String>,
     #[serde(rename = "clusterPoolIPv6PodCIDRList")]
     #[schemars(inner(pattern(r"^[0-9A-Fa-f:]+/[0-9]+$")))]
+    #[schemars(extend("type" = ["array", "string"], "pattern" = "^[0-9A-Fa-f:/ ]*$"))]
     pub(super) ipv6: Vec<String>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct IpFamily {
+    enabled: Option<bool>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -546,7 +560,17 @@ impl Values {
         }
         remove_nulls(&mut values);
 
-        serde_path_to_error::deserialize(values).context("invalid value for the chart")
+        let mut values: Self =
+            serde_path_to_error::deserialize(values).context("invalid value for the chart")?;
+
+        // Cilium's default values have a pod CIDR also for the IP family that they switch off.
+        if values.ipv4.enabled == Some(false) {
+            values.ipam.operator.ipv4.clear();
+        }
+        if values.ipv6.enabled == Some(false) {
+            values.ipam.operator.ipv6.clear();
+        }
+        Ok(values)
     }
 
     pub(super) const fn is_chained(&self) -> bool {
@@ -718,6 +742,17 @@ pub(super) fn normalized(mut values: Value) -> anyhow::Result<Normalized> {
         .collect();
 
     replace_placeholders(&mut values)?;
+
+    for pointer in [
+        "/ipam/operator/clusterPoolIPv4PodCIDRList",
+        "/ipam/operator/clusterPoolIPv6PodCIDRList",
+    ] {
+        if let Some(list) = values.pointer_mut(pointer)
+            && let Some(text) = list.as_str()
+        {
+            *list = text.split_whitespace().collect();
+        }
+    }
 
     if let Some(values) = values.as_object_mut() {
         // Drop `k8sServiceHost: auto` and an empty `k8sServicePort`, so that they do not override
