@@ -43,6 +43,14 @@ clustermesh:
       nodePort: 0
       # Service annotations, for example to request an internal cloud load balancer
       annotations: {}
+      # Service labels, for example to select a pool of load balancer addresses
+      labels: {}
+      # Class of the load balancer. Only for the type `LoadBalancer`, like the next two values
+      loadBalancerClass: ""
+      # Address to request for the load balancer
+      loadBalancerIP: ""
+      # CIDRs from which the load balancer accepts connections. An empty list allows all sources
+      loadBalancerSourceRanges: []
     # URLs at which other clusters reach the store through NAT, such as `https://203.0.113.7:2479`.
     # Overrides the addresses above
     publicURLs: []

@@ -413,10 +413,23 @@ kind: Service
 metadata:
   name: landbridge-store
   namespace: {{ .Release.Namespace }}
-  labels: {app.kubernetes.io/part-of: landbridge}
+  labels: {{ include "landbridge.labels" (.Values.clustermesh.apiserver.service.labels | default (dict)) }}
   annotations: {{ toJson .Values.clustermesh.apiserver.service.annotations }}
 spec:
-  type: {{ toJson .Values.clustermesh.apiserver.service.type }}
+  {{- with .Values.clustermesh.apiserver.service }}
+  type: {{ toJson .type }}
+  {{- if eq .type "LoadBalancer" }}
+  {{- with .loadBalancerClass }}
+  loadBalancerClass: {{ toJson . }}
+  {{- end }}
+  {{- with .loadBalancerIP }}
+  loadBalancerIP: {{ toJson . }}
+  {{- end }}
+  {{- with .loadBalancerSourceRanges }}
+  loadBalancerSourceRanges: {{ toJson . }}
+  {{- end }}
+  {{- end }}
+  {{- end }}
   selector: {app.kubernetes.io/name: landbridge-apiserver}
   ports:
     - name: store

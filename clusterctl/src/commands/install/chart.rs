@@ -365,6 +365,37 @@ mod tests {
     }
 
     #[test]
+    fn only_a_load_balancer_for_the_store_gets_its_settings() {
+        let store_service = |service_type: &str| {
+            let assignments = [
+                &format!("type={service_type}"),
+                "labels.pool=mesh",
+                "loadBalancerClass=internal",
+                "loadBalancerIP=192.0.2.7",
+                "loadBalancerSourceRanges={198.51.100.0/24}",
+            ]
+            .map(|assignment| format!("clustermesh.apiserver.service.{assignment}"));
+
+            let mut objects = rendered(&assignments.join(",")).into_iter();
+            json!(objects.find(|object| object.name_any() == "landbridge-store"))
+        };
+
+        let load_balancer = store_service("LoadBalancer");
+        let node_port = store_service("NodePort");
+
+        assert_eq!(load_balancer["metadata"]["labels"]["pool"], "mesh");
+        for (field, value) in [
+            ("loadBalancerClass", json!("internal")),
+            ("loadBalancerIP", json!("192.0.2.7")),
+            ("loadBalancerSourceRanges", json!(["198.51.100.0/24"])),
+        ] {
+            assert_eq!(load_balancer["spec"][field], value);
+            // Kubernetes refuses these fields in a Service of another type.
+            assert_eq!(node_port["spec"][field], Value::Null);
+        }
+    }
+
+    #[test]
     fn the_chart_has_the_version_of_this_program() {
         let chart = include_str!("../../../../deploy/chart/Chart.yaml");
         for field in ["version", "appVersion"] {

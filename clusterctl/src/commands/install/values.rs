@@ -329,6 +329,14 @@ struct StoreService {
     #[serde(rename = "nodePort")]
     node_port: u16,
     annotations: Map<String, Value>,
+    #[serde(default)]
+    labels: BTreeMap<String, String>,
+    #[serde(default, rename = "loadBalancerClass")]
+    load_balancer_class: String,
+    #[serde(default, rename = "loadBalancerIP")]
+    load_balancer_ip: String,
+    #[serde(default, rename = "loadBalancerSourceRanges")]
+    load_balancer_source_ranges: Vec<String>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
