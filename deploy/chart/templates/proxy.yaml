@@ -26,7 +26,7 @@ spec:
       hostNetwork: true
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") .Values.nodeSelector | toJson }}
       {{- with .Values.affinity }}
-      {{- with .nodeAffinity }}
+      {{- with index . "nodeAffinity" }}
       affinity: {nodeAffinity: {{ toJson . }}}
       {{- end }}
       {{- end }}
