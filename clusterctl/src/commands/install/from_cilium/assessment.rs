@@ -75,7 +75,7 @@ struct SettingRule {
     text: &'static str,
 }
 
-const SETTINGS: [SettingRule; 38] = [
+const SETTINGS: [SettingRule; 53] = [
     SettingRule {
         key: "enable-hubble",
         values: &["true"],
@@ -213,13 +213,13 @@ const SETTINGS: [SettingRule; 38] = [
         key: "enable-bgp-control-plane",
         values: &["true"],
         outcome: Differs,
-        text: "nodes announce only addresses from pools. docs/bgp.md lists all differences",
+        text: "nodes announce no load balancer addresses from outside the pools. docs/bgp.md lists all differences",
     },
     SettingRule {
         key: "enable-l2-announcements",
         values: &["true"],
         outcome: Differs,
-        text: "nodes announce only addresses from pools, and ignore the interfaces of a policy",
+        text: "nodes announce only addresses from pools, and external IPs within externalIPs.cidrs",
     },
     SettingRule {
         key: "enable-l2-pod-announcements",
@@ -311,6 +311,116 @@ const SETTINGS: [SettingRule; 38] = [
         outcome: Missing,
         text: "there are no tunnels to outside devices",
     },
+    SettingRule {
+        key: "nodeport-addresses",
+        values: &[],
+        outcome: Missing,
+        text: "node ports are open at all addresses of the uplinks",
+    },
+    SettingRule {
+        key: "disable-external-ip-mitigation",
+        values: &["true"],
+        outcome: Differs,
+        text: "external IPs work for the addresses in externalIPs.cidrs",
+    },
+    SettingRule {
+        key: "service-no-backend-response",
+        values: &["drop"],
+        outcome: Differs,
+        text: "connections to a service without backends are refused",
+    },
+    SettingRule {
+        key: "policy-deny-response",
+        values: &["icmp"],
+        outcome: Differs,
+        text: "denied packets get no ICMP response",
+    },
+    SettingRule {
+        key: "hubble-drop-events",
+        values: &["true"],
+        outcome: Differs,
+        text: "dropped packets cause no Kubernetes events",
+    },
+    SettingRule {
+        key: "underlay-protocol",
+        values: &["ipv6"],
+        outcome: Differs,
+        text: "tunnels use the first InternalIP of each node",
+    },
+    SettingRule {
+        key: "egress-masquerade-interfaces",
+        values: &[],
+        outcome: Differs,
+        text: "traffic is masqueraded on all interfaces in the value devices",
+    },
+    SettingRule {
+        key: "enable-health-check-loadbalancer-ip",
+        values: &["true"],
+        outcome: Missing,
+        text: "health checks are answered only at node IPs",
+    },
+    SettingRule {
+        key: "loadbalancer-l7-ports",
+        values: &[],
+        outcome: Missing,
+        text: "only services with the annotation service.cilium.io/lb-l7 get L7 load balancing",
+    },
+    SettingRule {
+        key: "enable-source-ip-verification",
+        values: &["false"],
+        outcome: Missing,
+        text: "pods can send only from their own IPs",
+    },
+    SettingRule {
+        key: "policy-cidr-match-mode",
+        values: &[],
+        outcome: Missing,
+        text: "toCIDR and fromCIDR match neither nodes nor pods",
+    },
+    SettingRule {
+        key: "allow-localhost",
+        values: &["policy"],
+        outcome: Missing,
+        text: "a node can always connect to its own pods",
+    },
+    SettingRule {
+        key: "enable-cilium-clusterwide-network-policy",
+        values: &["false"],
+        outcome: Missing,
+        text: "objects of the kind CiliumClusterwideNetworkPolicy always apply",
+    },
+    SettingRule {
+        key: "hubble-export-file-path",
+        values: &[],
+        outcome: Missing,
+        text: "flows are not written to a file",
+    },
+    SettingRule {
+        key: "hubble-flowlogs-config-path",
+        values: &[],
+        outcome: Missing,
+        text: "flows are not written to files",
+    },
+];
+
+/// Cilium's settings that differ from Landbridge unless they have their default, each with that
+/// default and the consequence.
+const CHANGED_DEFAULTS: [(&str, &str, &str); 3] = [
+    (
+        "agent-not-ready-taint-key",
+        "node.cilium.io/agent-not-ready",
+        "nothing removes this taint, so delete it from your node pools first",
+    ),
+    (
+        "tunnel-source-port-range",
+        "0-0",
+        "tunnels use any source port",
+    ),
+    (
+        "clustermesh-cache-ttl",
+        "0s",
+        "probes decide whether the backends of a disconnected cluster are used",
+    ),
 ];
 
 /// Cilium's settings for features that Landbridge lacks behind another CNI, each with the values that
@@ -347,7 +457,7 @@ const NOT_WITH_CHAINING: [(&str, &[&str], &str); 8] = [
 ];
 
 /// Maps each Cilium setting to the equivalent value of the Landbridge chart.
-const VALUES: [(&str, &str); 30] = [
+const VALUES: [(&str, &str); 31] = [
     ("cluster-name", "cluster.name"),
     ("cluster-id", "cluster.id"),
     ("max-connected-clusters", "clustermesh.maxConnectedClusters"),
@@ -356,13 +466,14 @@ const VALUES: [(&str, &str); 30] = [
         "clustermesh-enable-endpoint-sync",
         "clustermesh.enableEndpointSliceSynchronization",
     ),
+    ("enable-ipv4", "ipv4.enabled"),
+    ("enable-ipv6", "ipv6.enabled"),
     ("routing-mode", "routingMode"),
     ("auto-direct-node-routes", "autoDirectNodeRoutes"),
     ("tunnel-protocol", "tunnelProtocol"),
     ("tunnel-port", "tunnelPort"),
     ("kube-proxy-replacement", "kubeProxyReplacement"),
     ("mtu", "MTU"),
-    ("enable-ipv4-masquerade", "enableIPv4Masquerade"),
     ("policy-audit-mode", "policyAuditMode"),
     ("bpf-lb-sock-hostns-only", "socketLB.hostNamespaceOnly"),
     ("bpf-lb-acceleration", "loadBalancer.acceleration"),
@@ -558,8 +669,13 @@ impl CiliumCluster {
     pub(super) fn assess(&self) -> Assessment {
         let mut findings = self.setting_findings();
         findings.extend(self.chaining_findings());
+        findings.extend(self.changed_default_findings());
+        findings.extend(self.pod_pool_findings());
+        findings.extend(self.custom_cni_finding());
+        findings.extend(self.masquerade_finding());
         findings.extend(self.policy_findings());
         findings.extend(self.dormant_host_policies_finding());
+        findings.extend(self.dormant_admin_policies_finding());
         findings.extend(self.bgp_findings());
         findings.extend(self.pool_findings());
         findings.extend(self.outdated_objects_finding());
@@ -630,6 +746,96 @@ impl CiliumCluster {
             }
         }
         findings
+    }
+
+    /// Reports a CNI configuration that the user has written, which may name further plugins. Behind
+    /// another CNI, such a file is the usual way to add Cilium, and Landbridge adds itself.
+    fn custom_cni_finding(&self) -> Option<Finding> {
+        let is_custom = self.setting("custom-cni-conf") == Some("true")
+            || self.setting("read-cni-conf").is_some();
+
+        (is_custom && self.chaining_mode().is_none()).then(|| Finding {
+            outcome: Missing,
+            text: "a custom CNI configuration: the agent writes its own, without further plugins"
+                .to_owned(),
+        })
+    }
+
+    fn changed_default_findings(&self) -> Vec<Finding> {
+        let mut findings = Vec::new();
+        for (key, default, consequence) in CHANGED_DEFAULTS {
+            if let Some(value) = self.setting(key)
+                && value != default
+            {
+                findings.push(Finding {
+                    outcome: Differs,
+                    text: format!("{key}={value}: {consequence}"),
+                });
+            }
+        }
+        findings
+    }
+
+    /// Reports the pools of pod CIDRs that are too small for the nodes. Landbridge allocates only from
+    /// the first range of each IP family, and its sizes are fixed.
+    fn pod_pool_findings(&self) -> Vec<Finding> {
+        if self.setting("ipam") != Some("cluster-pool") || self.chaining_mode().is_some() {
+            return Vec::new();
+        }
+        let nodes = self
+            .annotated
+            .iter()
+            .filter(|object| kind(object) == "Node");
+        let node_count = nodes.count().max(1);
+
+        let mut findings = Vec::new();
+        for (key, node_len) in [
+            ("cluster-pool-ipv4-cidr", 24_u8),
+            ("cluster-pool-ipv6-cidr", 64),
+        ] {
+            let first = self
+                .setting(key)
+                .and_then(|list| list.split([' ', ',']).next());
+            let Some(range) = first.and_then(|text| text.parse::<IpPrefix>().ok()) else {
+                continue;
+            };
+
+            let free_bits = node_len.checked_sub(range.len());
+            let capacity = free_bits.map_or(0, |bits| 2_usize.saturating_pow(bits.into()));
+            if capacity < node_count {
+                findings.push(Finding {
+                    outcome: Missing,
+                    text: format!(
+                        "{key}={range}: each node gets a /{node_len} of this range, which is enough for {capacity} of \
+                         {node_count} nodes; install Landbridge with a larger range"
+                    ),
+                });
+            }
+        }
+        findings
+    }
+
+    /// Returns the distinct masquerading settings of the IP families that pods have.
+    fn masquerade_settings(&self) -> BTreeSet<bool> {
+        let is_masqueraded = |key| self.setting(key) != Some("false");
+
+        let mut settings = BTreeSet::new();
+        if self.setting("enable-ipv4") != Some("false") {
+            settings.insert(is_masqueraded("enable-ipv4-masquerade"));
+        }
+        if self.setting("enable-ipv6") == Some("true") {
+            settings.insert(is_masqueraded("enable-ipv6-masquerade"));
+        }
+        settings
+    }
+
+    /// Reports that only one IP family is masqueraded, because Landbridge has one setting for both.
+    fn masquerade_finding(&self) -> Option<Finding> {
+        (self.masquerade_settings().len() > 1).then(|| Finding {
+            outcome: Differs,
+            text: "enable-ipv4-masquerade differs from enable-ipv6-masquerade: both IP families are masqueraded"
+                .to_owned(),
+        })
     }
 
     /// Reports unusable pools and L2 policies, and the load balancer addresses that would be lost.
@@ -733,6 +939,23 @@ impl CiliumCluster {
         })
     }
 
+    /// Reports the `ClusterNetworkPolicy` objects that Cilium ignores, as it does by default.
+    fn dormant_admin_policies_finding(&self) -> Option<Finding> {
+        if self.setting("enable-k8s-cluster-network-policy") == Some("true") {
+            return None;
+        }
+
+        let policies = self.policies.iter();
+        let names = list_names(policies.filter(|policy| kind(policy) == "ClusterNetworkPolicy"))?;
+        Some(Finding {
+            outcome: Missing,
+            text: format!(
+                "{names}: Cilium ignores these policies, but Landbridge would enforce them; delete them, or try them \
+                 with Cilium's k8sClusterNetworkPolicy.enabled first"
+            ),
+        })
+    }
+
     fn unread_kind_findings(&self) -> Vec<Finding> {
         let mut findings = Vec::new();
         for resource in UNREAD_KINDS {
@@ -807,6 +1030,11 @@ impl CiliumCluster {
                 set(path, value);
             }
         }
+
+        // This value applies to both IP families. A family that needs masquerading has no egress
+        // without it.
+        let is_masqueraded = self.masquerade_settings().contains(&true);
+        set("enableIPv4Masquerade", json!(is_masqueraded));
 
         if self.setting("ipam") == Some("cluster-pool") {
             set("ipam.mode", json!("cluster-pool"));
@@ -969,6 +1197,51 @@ mod tests {
     }
 
     #[test]
+    fn a_setting_whose_chart_value_is_refused_gets_no_values() {
+        for (key, value) in [
+            ("custom-cni-conf", "true"),
+            ("enable-health-check-loadbalancer-ip", "true"),
+            ("enable-source-ip-verification", "false"),
+            ("hubble-export-file-path", "/dev/stdout"),
+            ("hubble-flowlogs-config-path", "/flowlogs.yaml"),
+            ("loadbalancer-l7-ports", "80"),
+            ("nodeport-addresses", "192.0.2.0/24"),
+            ("policy-cidr-match-mode", "nodes"),
+            ("read-cni-conf", "/tmp/cni-configuration/cni-config"),
+        ] {
+            let with_value = with_settings(json!({key: value}));
+            assert_eq!(with_value.assess().values, None, "{key}");
+
+            // Cilium's chart writes empty settings for some values that are not set.
+            let without_value = with_settings(json!({key: ""}));
+            assert!(without_value.assess().values.is_some(), "{key}");
+        }
+    }
+
+    #[test]
+    fn traffic_is_masqueraded_if_one_ip_family_of_the_pods_needs_it() {
+        // Each row has whether IPv4 and IPv6 are on, and whether each of them is masqueraded.
+        for (families, masqueraded, expected) in [
+            ([true, false], [false, true], false),
+            ([false, true], [false, true], true),
+            ([false, true], [true, false], false),
+            ([true, true], [false, true], true),
+            ([true, true], [false, false], false),
+        ] {
+            let cluster = with_settings(json!({
+                "enable-ipv4": families[0].to_string(),
+                "enable-ipv6": families[1].to_string(),
+                "enable-ipv4-masquerade": masqueraded[0].to_string(),
+                "enable-ipv6-masquerade": masqueraded[1].to_string(),
+            }));
+
+            let values = cluster.assess().values.unwrap();
+            assert_eq!(values["enableIPv4Masquerade"], expected, "{values}");
+            assert_eq!(values["ipv6"]["enabled"], families[1]);
+        }
+    }
+
+    #[test]
     fn a_cluster_whose_nodes_added_routes_to_each_other_keeps_doing_so() {
         let cluster = with_settings(json!({
             "routing-mode": "native",
@@ -1006,6 +1279,51 @@ mod tests {
                 let Assessment { findings, values } = cluster.assess();
                 assert_eq!(values.is_some(), is_firewall_on, "{findings:?}");
             }
+        }
+    }
+
+    #[test]
+    fn admin_policies_that_cilium_does_not_enforce_get_no_values() {
+        let policy = json!({
+            "apiVersion": "policy.networking.k8s.io/v1beta1",
+            "kind": "ClusterNetworkPolicy",
+            "metadata": {"name": "all"},
+            "spec": {"tier": "Admin", "priority": 1, "subject": {"namespaces": {}}},
+        });
+
+        for is_enforced in [true, false] {
+            let settings = json!({"enable-k8s-cluster-network-policy": is_enforced.to_string()});
+            let cluster = CiliumCluster {
+                policies: vec![serde_json::from_value(policy.clone()).unwrap()],
+                ..with_settings(settings)
+            };
+
+            let Assessment { findings, values } = cluster.assess();
+            assert_eq!(values.is_some(), is_enforced, "{findings:?}");
+        }
+    }
+
+    #[test]
+    fn a_pool_without_a_pod_cidr_for_each_node_gets_no_values() {
+        let node = json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": "n"}});
+        let nodes = vec![serde_json::from_value::<DynamicObject>(node).unwrap(); 4];
+
+        for (key, ranges, is_large_enough) in [
+            ("cluster-pool-ipv4-cidr", "10.0.0.0/22", true),
+            ("cluster-pool-ipv4-cidr", "10.0.0.0/23 10.1.0.0/16", false),
+            ("cluster-pool-ipv6-cidr", "fd00::/8", true),
+            ("cluster-pool-ipv6-cidr", "fd00::/104", false),
+        ] {
+            let cluster = CiliumCluster {
+                annotated: nodes.clone(),
+                ..with_settings(json!({"ipam": "cluster-pool", key: ranges}))
+            };
+
+            assert_eq!(
+                cluster.assess().values.is_some(),
+                is_large_enough,
+                "{ranges}"
+            );
         }
     }
 
