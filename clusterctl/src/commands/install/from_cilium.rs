@@ -3,12 +3,14 @@
 
 mod assessment;
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
 use anyhow::Context as _;
 use clap::Args;
+use k8s_openapi::api::apps::v1::DaemonSet;
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, ListParams};
 use kube::{Api, Client, Error, ResourceExt as _};
@@ -158,9 +160,18 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
         .get_opt("clustermesh-apiserver")
         .await
         .map_err(api_error)?;
+    let agents = Api::<DaemonSet>::namespaced(client.clone(), &namespace)
+        .get_opt("cilium")
+        .await
+        .map_err(api_error)?;
+
+    // The agent's flags, which come from the chart value `extraArgs`, override its ConfigMap.
+    let mut settings = config.data.unwrap_or_default();
+    let agent_arguments = agents.and_then(agent_arguments).unwrap_or_default();
+    settings.extend(settings_of_flags(&agent_arguments));
 
     let mut cluster = CiliumCluster {
-        config: config.data.unwrap_or_default(),
+        config: settings,
         store_service: store.and_then(|service| service.spec?.type_),
         ..CiliumCluster::default()
     };
@@ -214,6 +225,31 @@ async fn read(client: &Client) -> anyhow::Result<CiliumCluster> {
     Ok(cluster)
 }
 
+fn agent_arguments(agents: DaemonSet) -> Option<Vec<String>> {
+    let mut containers = agents.spec?.template.spec?.containers.into_iter();
+    containers
+        .find(|container| container.name == "cilium-agent")?
+        .args
+}
+
+/// Returns the settings in arguments of the forms `--name=value`, `--name value` and `--switch`.
+fn settings_of_flags(arguments: &[String]) -> BTreeMap<String, String> {
+    let mut settings = BTreeMap::new();
+    let mut arguments = arguments.iter().peekable();
+
+    while let Some(argument) = arguments.next() {
+        let Some(flag) = argument.strip_prefix("--") else {
+            continue;
+        };
+        let (name, value) = flag.split_once('=').unwrap_or_else(|| {
+            let value = arguments.next_if(|next| !next.starts_with('-'));
+            (flag, value.map_or("true", String::as_str))
+        });
+        settings.insert(name.to_owned(), value.to_owned());
+    }
+    settings
+}
+
 /// How much of each listed Kubernetes object is kept in memory.
 #[derive(Clone, Copy)]
 enum Content {
@@ -261,5 +297,21 @@ async fn list(
         if params.continue_token.is_none() {
             return Ok(objects);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn all_forms_of_flags_become_settings() {
+        let arguments = "--enable-vtep --devices eth0 --labels=a=b -D --encrypt-node";
+        let arguments: Vec<_> = arguments.split(' ').map(str::to_owned).collect();
+
+        assert_eq!(
+            json!(settings_of_flags(&arguments)),
+            json!({"enable-vtep": "true", "devices": "eth0", "labels": "a=b", "encrypt-node": "true"})
+        );
     }
 }
