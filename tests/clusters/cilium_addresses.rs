@@ -8,6 +8,13 @@ use crate::helm::{APISERVERS, NAMESPACE, import_image, install, kubectl};
 
 const SHARED_IP: &str = "172.30.1.190";
 
+/// Stands for the static pod in which Helm looks up the pod CIDRs. The lab's control plane is not on a node.
+const CONTROLLER_MANAGER: &str = r#"
+{apiVersion: v1, kind: Pod, metadata: {name: kube-controller-manager, namespace: kube-system, labels: {component: kube-controller-manager}},
+  spec: {schedulerName: none, hostNetwork: true, containers: [{name: main, image: "landbridge.test/busybox:1",
+    command: [kube-controller-manager, "--cluster-cidr=10.1.0.0/16,fd10:1::/32"]}]}}
+"#;
+
 /// Two services that share the only address of a pool.
 const OBJECTS: &str = r#"
 {apiVersion: cilium.io/v2, kind: CiliumLoadBalancerIPPool, metadata: {name: lan}, spec: {blocks: [{cidr: 172.30.1.190/32}]}}
@@ -27,18 +34,20 @@ const OBJECTS: &str = r#"
 
 pub(super) fn work_unchanged(_: &Lab, cluster: &Kubernetes) {
     import_image(cluster);
+    cluster.apply(CONTROLLER_MANAGER).unwrap();
     let notes = install(
         cluster,
         json!({
-            "ipam": {"operator": {"clusterPoolIPv4PodCIDRList": ["10.1.0.0/16"], "clusterPoolIPv6PodCIDRList": ["fd10:1::/32"]}},
+            "ipam": {"mode": "kubernetes"},
             "k8sServiceHost": "auto",
             "loadBalancer": {"algorithm": "maglev"},
             "enableIPv4BIGTCP": true,
             "egressGateway": {"enabled": false},
+            "localRedirectPolicies": {"enabled": true},
         }),
     );
     assert!(
-        notes.contains("enableIPv4BIGTCP") && notes.contains("egressGateway"),
+        notes.contains("enableIPv4BIGTCP, localRedirectPolicies, egressGateway"),
         "{notes}"
     );
 

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::process::Command;
 
-use landbridge_lab::requirement::{Requirement, helm, met};
+use landbridge_lab::requirement::{Requirement, helm, met, programs_of};
 use serde_json::Value;
 
 use crate::{clusterctl, error_line, succeed};
@@ -77,12 +77,82 @@ fn objects(manifests: &str) -> BTreeMap<String, Value> {
 mod full {
     use super::*;
 
+    const CHART: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart");
+
+    /// Renders the chart with Helm and with `clusterctl`, for a values file and the text of `--set`.
+    fn assert_same_objects(path: &str, values: &str) {
+        let run = |args: &[&str]| {
+            let mut command = Command::new(helm().unwrap());
+            let output = command
+                .args(args)
+                .args([CHART, "--values", path, "--set", values])
+                .output()
+                .unwrap();
+            assert!(output.status.success(), "{output:?}");
+            String::from_utf8(output.stdout).unwrap()
+        };
+        run(&["lint", "--strict"]);
+        let mut by_helm = objects(&run(&[
+            "template",
+            "landbridge",
+            "--namespace",
+            "landbridge-system",
+        ]));
+        let mut printed = objects(&succeed(&[
+            "install", "--print", "--values", path, "--set", values,
+        ]));
+        // Helm creates these on its own.
+        let is_own = |name: &str| {
+            ["Namespace", "CustomResource", "ConfigMap landbridge-values"]
+                .iter()
+                .any(|kind| name.starts_with(kind))
+        };
+        let kept = by_helm.extract_if(.., |name, _| name.starts_with("CustomResource"));
+        assert_eq!(
+            kept.filter(
+                |(_, crd)| crd["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+            )
+            .count(),
+            11
+        );
+        printed.retain(|name, _| !is_own(name));
+        assert_eq!(by_helm, printed);
+    }
+
+    /// Many users keep a complete copy of these values, and change a few of them.
+    #[test]
+    fn helm_accepts_the_default_values_of_cilium() {
+        if !met(&[Requirement::Helm, Requirement::Hubble]) {
+            return;
+        }
+        let hubble = programs_of("hubble").unwrap();
+        let defaults = hubble.join("source/install/kubernetes/cilium/values.yaml");
+
+        let image = "image.repository=localhost/landbridge,image.tag=";
+        assert_same_objects(defaults.to_str().unwrap(), &format!("{COMPLETE},{image}"));
+    }
+
+    #[test]
+    fn helm_names_each_missing_feature_and_repeats_no_key() {
+        if !met(&[Requirement::Helm]) {
+            return;
+        }
+        let missing = "egressGateway.enabled=true,clustermesh.config.clusters[0].tls.key=private";
+
+        let mut command = Command::new(helm().unwrap());
+        command.args(["template", CHART, "--set", COMPLETE, "--set", missing]);
+        let error = String::from_utf8(command.output().unwrap().stderr).unwrap();
+
+        let expected = "clustermesh.config.clusters: Landbridge supports only []; \
+                        egressGateway.enabled: Landbridge supports only false, and not true; remove";
+        assert!(error.contains(expected), "{error}");
+    }
+
     #[test]
     fn helm_renders_the_same_objects() {
         if !met(&[Requirement::Helm]) {
             return;
         }
-        let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart");
         let others = r#"{"apiserver": {"nodeSelector": {"pool": "system"}, "tolerations": [{"key": "system"}]}}"#;
         let file = tempfile::NamedTempFile::new().unwrap();
         let path = file.path().to_str().unwrap();
@@ -156,43 +226,7 @@ mod full {
             ),
         ] {
             std::fs::write(path, in_file).unwrap();
-            let values = format!("{complete},{more}");
-            let run = |args: &[&str]| {
-                let mut command = Command::new(helm().unwrap());
-                let output = command
-                    .args(args)
-                    .args([chart, "--values", path, "--set", &values])
-                    .output()
-                    .unwrap();
-                assert!(output.status.success(), "{output:?}");
-                String::from_utf8(output.stdout).unwrap()
-            };
-            run(&["lint", "--strict"]);
-            let mut by_helm = objects(&run(&[
-                "template",
-                "landbridge",
-                "--namespace",
-                "landbridge-system",
-            ]));
-            let mut printed = objects(&succeed(&[
-                "install", "--print", "--values", path, "--set", &values,
-            ]));
-            // Helm creates these on its own.
-            let is_own = |name: &str| {
-                ["Namespace", "CustomResource", "ConfigMap landbridge-values"]
-                    .iter()
-                    .any(|kind| name.starts_with(kind))
-            };
-            let kept = by_helm.extract_if(.., |name, _| name.starts_with("CustomResource"));
-            assert_eq!(
-                kept.filter(
-                    |(_, crd)| crd["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
-                )
-                .count(),
-                11
-            );
-            printed.retain(|name, _| !is_own(name));
-            assert_eq!(by_helm, printed);
+            assert_same_objects(path, &format!("{complete},{more}"));
         }
     }
 }

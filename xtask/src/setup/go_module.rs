@@ -111,6 +111,7 @@ pub(crate) const HUBBLE: GoModule = GoModule {
         "github.com/cilium/cilium/hubble-relay",
     ],
     minutes: 5,
+    source: Some("github.com/cilium/cilium"),
     ..PLAIN
 };
 

@@ -105,6 +105,12 @@ pub(super) const PARTS: &[Part] = &[
         "*::release::full::*",
         &[Need::Setup(Extra::TestRegistry), HELM_CLI],
     ),
+    // Cilium's chart is in the same Go module as Hubble.
+    part(
+        "helm",
+        "*::full::helm_*_of_cilium",
+        &[HELM_CLI, HUBBLE_CLIENTS],
+    ),
     part("helm", "*::full::helm_*", &[HELM_CLI]),
     part("browser", "*::ui::full::*", &[Need::Setup(Extra::Browser)]),
     part("bgp", "*suite::bgp::*", &[Need::Setup(Extra::Routers)]).with_root(),
