@@ -110,7 +110,17 @@ pub fn assign_pod_cidrs(
         .collect();
     let mut problems = Vec::new();
     let primary_cidrs = assign(&cidrs.pods, &mut problems);
+    // The second call does not know the IPv4 ranges, so most of its problems would be wrong.
     let ipv6_cidrs = assign(&ipv6_ranges, &mut Vec::new());
+
+    let is_dual_stack = !ipv6_ranges.is_empty() && ipv6_ranges.len() < cidrs.pods.len();
+    for (name, node) in &objects.nodes {
+        if is_dual_stack && node.pod_cidr6.is_none() && !ipv6_cidrs.contains_key(name) {
+            problems.push(format!(
+                "node {name} has no IPv6 podCIDR, because --pod-cidr has no free /64; use a larger --pod-cidr"
+            ));
+        }
+    }
 
     let mut cidrs_by_node = BTreeMap::new();
     for (node, primary_cidr) in primary_cidrs {

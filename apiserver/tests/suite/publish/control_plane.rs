@@ -105,6 +105,23 @@ fn a_migration_assigns_only_ranges_that_the_former_cni_does_not_use() {
     );
 }
 
+#[test]
+fn a_dual_stack_node_that_gets_no_ipv6_pod_cidr_is_reported() {
+    let mut objects = Objects::default();
+    let node = node("n1", None);
+    objects.nodes.insert(node.name.clone(), node.into());
+
+    for (ipv6_range, problem_count) in [("fd10:1::/64", 0), ("fd00::/104", 1)] {
+        let cidrs = ClusterCidrs {
+            pods: vec!["10.1.0.0/16".parse().unwrap(), ipv6_range.parse().unwrap()],
+            ..cidrs()
+        };
+
+        let (_, problems) = landbridge_objects::control_plane::assign_pod_cidrs(&objects, &cidrs);
+        assert_eq!(problems.len(), problem_count, "{problems:?}");
+    }
+}
+
 fn cidrs() -> ClusterCidrs {
     // Small, so that they are exhausted soon.
     ClusterCidrs {
