@@ -90,7 +90,9 @@ fn run_helm(cluster: &Kubernetes, mut values: Value) -> Output {
     let chart = json!({"apiVersion": "v2", "name": "platform", "version": "1.0.0"});
     values["cni"]["confPath"] = "/opt/cni/net.d".into();
     values["cgroup"]["hostRoot"] = Kubernetes::cgroup_root().into();
-    values["proxy"]["enabled"] = false.into();
+    if values["proxy"].is_null() {
+        values["proxy"]["enabled"] = false.into();
+    }
     let values = json!({"global": {"team": "platform"}, "landbridge": values});
     let mut shell = cluster.control_plane().command("sh").unwrap();
     let script = format!(

@@ -9,8 +9,11 @@ mod conformance;
 mod distributions;
 mod helm;
 mod migration;
+#[path = "../suite/global_dns/pebble.rs"]
+mod pebble;
 mod peer;
 mod pods;
+mod public_site;
 mod replacement;
 mod traffic;
 mod values;
@@ -197,6 +200,20 @@ mod full {
         with_helm("addresses", 2, PodNetwork::None, |lab, cluster| {
             cilium_addresses::work_unchanged(lab, cluster);
         });
+    }
+
+    #[test]
+    fn a_public_site_gets_routes_a_name_and_a_certificate() {
+        let requirements = [
+            Requirement::Acme,
+            Requirement::Resolvers,
+            Requirement::Routers,
+        ];
+        if met(&requirements) {
+            with_helm("site", 2, PodNetwork::None, |lab, cluster| {
+                public_site::is_served(lab, cluster);
+            });
+        }
     }
 
     #[test]

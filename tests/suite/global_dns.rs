@@ -1,6 +1,7 @@
 //! External clients find a healthy cluster through the DNS zone. The lab's router is the client.
 
 mod gateways;
+mod pebble;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;

@@ -42,8 +42,8 @@ pub(crate) use extra::Extra;
 use facts::Facts;
 use go_module::GoModule;
 pub(crate) use go_module::{
-    CILIUM, ETCD, GATEWAY_TESTS, HELM, HUBBLE, INTEROP, MCS_TESTS, NETWORK_POLICY_TESTS,
-    PROMETHEUS, SPIFFE, TAILSCALE,
+    CERT_MANAGER, CILIUM, ETCD, GATEWAY_TESTS, HELM, HUBBLE, INTEROP, MCS_TESTS,
+    NETWORK_POLICY_TESTS, PROMETHEUS, SPIFFE, TAILSCALE,
 };
 pub(crate) use linux::{LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18, LINUX_7_3, Linux};
 use plan::{Plan, Step, plan};

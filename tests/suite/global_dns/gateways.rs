@@ -2,9 +2,7 @@
 
 mod full {
     use std::fs;
-    use std::path::Path;
 
-    use landbridge_lab::Process;
     use serde_json::json;
 
     use super::super::*;
@@ -53,35 +51,6 @@ mod full {
             });
         }
 
-        /// Starts Pebble, which resolves names with the zone. Its own certificate is `acme.crt` in `folder`.
-        fn start_acme_server(&self, folder: &Path) -> Process {
-            let own = rcgen::generate_simple_self_signed([ACME_SERVER.to_owned()]).unwrap();
-            fs::write(folder.join("acme.crt"), own.cert.pem()).unwrap();
-            fs::write(folder.join("acme.key"), own.signing_key.serialize_pem()).unwrap();
-
-            let config = json!({"pebble": {
-                "listenAddress": "0.0.0.0:14000",
-                "managementListenAddress": "0.0.0.0:15000",
-                "certificate": "acme.crt",
-                "privateKey": "acme.key",
-                "httpPort": 80,
-                "tlsPort": 443,
-            }});
-            fs::write(folder.join("pebble.json"), config.to_string()).unwrap();
-
-            let wan = self.host("wan");
-            let mut command = wan.command("pebble").unwrap();
-            command.args([
-                "-config",
-                "pebble.json",
-                "-dnsserver",
-                &format!("{SERVER_A}:53"),
-            ]);
-            command.envs([("PEBBLE_VA_NOSLEEP", "1"), ("PEBBLE_WFE_NONCEREJECT", "0")]);
-            command.current_dir(folder);
-            wan.spawn("pebble", command).unwrap()
-        }
-
         /// Routes the challenges at both Gateways to the pod `web-a1`.
         fn route_challenges(&self) {
             let solver = json!({
@@ -123,7 +92,7 @@ mod full {
         let folder = temporary.path();
         let path = folder.display();
 
-        let _pebble = scene.start_acme_server(folder);
+        let _pebble = pebble::start(&scene.host("wan"), ACME_SERVER, SERVER_A, folder);
         scene.route_challenges();
 
         // The challenge arrives at cluster b, although the ACME client runs in cluster a.
@@ -163,8 +132,7 @@ mod full {
             gateway
         });
 
-        let roots = format!("https://{ACME_SERVER}:15000/roots/0");
-        scene.shell("wan", &format!("curl --silent --noproxy '*' --cacert {path}/acme.crt --output {path}/root.crt {roots}"));
+        pebble::fetch_root(&scene.host("wan"), ACME_SERVER, folder);
         for address in SITE_ADDRESSES {
             scene.expect_response(
                 address,

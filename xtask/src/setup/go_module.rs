@@ -91,6 +91,15 @@ pub(crate) const NETWORK_POLICY_TESTS: GoModule = GoModule {
     ..PLAIN
 };
 
+pub(crate) const CERT_MANAGER: GoModule = GoModule {
+    folder: "cert-manager",
+    name: "cert-manager",
+    packages: &[".", "./solver"],
+    minutes: 6,
+    source: Some("github.com/cert-manager/cert-manager"),
+    ..PLAIN
+};
+
 pub(crate) const ETCD: GoModule = GoModule {
     folder: "etcd",
     name: "etcd 3.7",

@@ -3,8 +3,8 @@
 //! A new test needs an entry only if it needs software that no matching pattern provides.
 
 use crate::setup::{
-    Extra, GATEWAY_TESTS, HELM, HUBBLE, INTEROP, LINUX_5_10, LINUX_6_1, LINUX_6_12, LINUX_6_18,
-    LINUX_7_3, Linux, NETWORK_POLICY_TESTS, PROMETHEUS, SPIFFE, TAILSCALE,
+    CERT_MANAGER, Extra, GATEWAY_TESTS, HELM, HUBBLE, INTEROP, LINUX_5_10, LINUX_6_1, LINUX_6_12,
+    LINUX_6_18, LINUX_7_3, Linux, NETWORK_POLICY_TESTS, PROMETHEUS, SPIFFE, TAILSCALE,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +46,21 @@ pub(super) const PARTS: &[Part] = &[
             KUBERNETES,
             Need::Setup(Extra::Programs(&GATEWAY_TESTS)),
             Need::Setup(Extra::Programs(&NETWORK_POLICY_TESTS)),
+        ],
+    )
+    .with_root(),
+    part(
+        "kubernetes",
+        "clusters::full::a_public_site_*",
+        &[
+            KUBERNETES,
+            HELM_CLI,
+            Need::Image,
+            Need::Setup(Extra::Acme),
+            Need::Setup(Extra::Resolvers),
+            Need::Setup(Extra::Routers),
+            Need::Setup(Extra::Programs(&CERT_MANAGER)),
+            Need::Setup(Extra::Programs(&GATEWAY_TESTS)),
         ],
     )
     .with_root(),
