@@ -7,11 +7,9 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use landbridge_kvstore_schema::unix_time::unix_seconds;
-use landbridge_kvstore_schema::{NamespacedName, NodeGateways, RequestBalancing};
+use landbridge_kvstore_schema::{Gateway, NamespacedName, NodeGateways, RequestBalancing};
 use landbridge_objects::addresses::Ipam;
-use landbridge_objects::gateway::{
-    DEFAULT_CLASS, Plan, PlannedGateway, SERVICE_LABEL, SERVICE_PREFIX, Status,
-};
+use landbridge_objects::gateway::{DEFAULT_CLASS, Plan, PlannedGateway, SERVICE_LABEL, Status};
 use landbridge_objects::{Node, Objects, Pod, Service};
 use serde_json::Value;
 
@@ -254,7 +252,7 @@ fn mark_obsolete_services(
 ) {
     for (name, service) in &objects.services {
         let is_gateway_service = service.labels.contains_key(SERVICE_LABEL)
-            && name.name.as_str().starts_with(SERVICE_PREFIX);
+            && name.name.as_str().starts_with(Gateway::SERVICE_PREFIX);
         if is_gateway_service {
             services
                 .entry(name.clone())

@@ -9,7 +9,6 @@ use landbridge_kvstore_schema::{
     ObjectName, Policy,
 };
 use landbridge_objects::Objects;
-use landbridge_objects::gateway::SERVICE_PREFIX;
 use landbridge_objects::source::brake::Removal;
 
 use super::policies::policy_records;
@@ -78,7 +77,7 @@ impl PublishedNames {
             }),
             count(&self.services, |name| {
                 name.exported_name().is_some()
-                    || name.name.as_str().starts_with(SERVICE_PREFIX)
+                    || name.name.as_str().starts_with(Gateway::SERVICE_PREFIX)
                     || objects.services.contains_key(name)
             }),
             count(&self.policies, |name| policies.contains(name)),

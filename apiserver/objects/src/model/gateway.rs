@@ -34,7 +34,7 @@ use serde_json::json;
 pub use self::certificates::CertificateSource;
 use self::listeners::ResolvedGateway;
 use self::references::References;
-pub use self::service::{PlannedGateway, SERVICE_LABEL, SERVICE_PREFIX};
+pub use self::service::{PlannedGateway, SERVICE_LABEL};
 pub use self::status::Status;
 use self::status::{Fault, condition};
 use super::budgets::{Budgets, Cost, Resource};

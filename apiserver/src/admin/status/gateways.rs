@@ -1,8 +1,7 @@
 //! Reports a problem for each Gateway that depends on a node whose agent is down.
 
 use landbridge_checks::{self as checks, Problem};
-use landbridge_kvstore_schema::{LocalService, NamespacedName, ObjectName};
-use landbridge_objects::gateway::SERVICE_PREFIX;
+use landbridge_kvstore_schema::{Gateway, LocalService, NamespacedName, ObjectName};
 
 use super::snapshot::StatusSnapshot;
 
@@ -34,7 +33,10 @@ pub(super) fn problems(snapshot: &StatusSnapshot, problems: &mut Vec<Problem>) {
 
 /// Returns the name of the Gateway that a Service was created for. A long name is shortened, as in the name of the Service.
 fn gateway_name(service: &NamespacedName) -> Option<String> {
-    let name = service.name.as_str().strip_prefix(SERVICE_PREFIX)?;
+    let name = service
+        .name
+        .as_str()
+        .strip_prefix(Gateway::SERVICE_PREFIX)?;
     Some(format!("{}/{name}", service.namespace))
 }
 

@@ -18,8 +18,6 @@ use super::{GROUP, MAX_NAME_LEN, SERVICE_ACCOUNT};
 use crate::model::annotations::{FORWARDING_MODE, REQUESTED_ADDRESSES};
 use crate::model::{Endpoint, EndpointSlice, Kind, Pod, Readiness, Service};
 
-/// The name prefix of a Gateway's Service.
-pub const SERVICE_PREFIX: &str = schema::Gateway::SERVICE_PREFIX;
 /// Marks the Services that Landbridge has created, with the name of their Gateway.
 pub const SERVICE_LABEL: &str = "landbridge.io/gateway";
 /// The standard label for resources that are generated for a Gateway (GEP-1762).
@@ -46,7 +44,7 @@ struct AssignedAddress<'a> {
 /// Returns the name of a Gateway's Service. If the name is too long or contains dots, it is
 /// truncated, its dots are replaced, and a hash is appended.
 pub(super) fn service_name(gateway: &NamespacedName) -> NamespacedName {
-    let mut name = format!("{SERVICE_PREFIX}{}", gateway.name);
+    let mut name = format!("{}{}", schema::Gateway::SERVICE_PREFIX, gateway.name);
     if name.len() > MAX_NAME_LEN || name.contains('.') {
         let hash = Sha256::digest(&name)
             .iter()
