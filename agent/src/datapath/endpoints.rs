@@ -141,18 +141,18 @@ impl Endpoints {
     /// nodes must confirm before they exchange packets with the pod. This proves that they no
     /// longer associate its IP with an earlier pod.
     ///
-    /// `is_mistaken_locally` says whether this node itself still takes an address of the given pod
-    /// for an earlier pod. Such a pod is isolated from all other pods.
+    /// `is_stale_backend` says whether this node still uses an address of the given pod as the
+    /// backend address of an earlier pod. Such a pod is isolated from all other pods.
     pub(crate) fn required_epochs(
         &self,
-        is_mistaken_locally: impl Fn(IpAddr, &NamespacedName) -> bool,
+        is_stale_backend: impl Fn(IpAddr, &NamespacedName) -> bool,
     ) -> BTreeMap<u32, u64> {
         let epochs = self.iter().filter_map(|record| {
             let interface = *self.interfaces.get(&record.attachment)?;
             let pod = record.pod();
             let mut addresses = record.addresses(self.network()).into_iter();
 
-            let epoch = if addresses.any(|address| is_mistaken_locally(address, &pod)) {
+            let epoch = if addresses.any(|address| is_stale_backend(address, &pod)) {
                 NOT_WITHDRAWN
             } else {
                 self.table.required_epoch(record)

@@ -833,7 +833,7 @@ impl Reconciler {
         self.mesh.set_time(unix_millis(SystemTime::now()));
         let required_epochs = self
             .endpoints
-            .required_epochs(|address, pod| self.is_mistaken_by_proxy(address, pod));
+            .required_epochs(|address, pod| self.is_stale_proxy_backend(address, pod));
         self.mesh.set_required_epochs(required_epochs);
 
         let follows_store = self.progress.follows_store();
@@ -877,7 +877,7 @@ impl Reconciler {
     }
 
     /// Whether the proxy may still take the address of a local pod for a backend that was deleted.
-    fn is_mistaken_by_proxy(&self, address: IpAddr, pod: &NamespacedName) -> bool {
+    fn is_stale_proxy_backend(&self, address: IpAddr, pod: &NamespacedName) -> bool {
         let is_deleted = |backend: &NamespacedName| {
             backend != pod && self.mesh.published_pod(address).as_ref() != Some(backend)
         };
