@@ -69,7 +69,7 @@ impl LocalCluster<'_> {
             });
             refusals.extend(refused.into_iter().map(|request| (name.clone(), request)));
 
-            let Some(served) = self.serve(settings, &name, &granted, &mut claims.problems) else {
+            let Some(served) = self.serve(settings, &name, granted, &mut claims.problems) else {
                 continue;
             };
 
@@ -221,48 +221,64 @@ impl LocalCluster<'_> {
     }
 
     /// Decides how the cluster serves a name for the requests of its owner.
+    ///
+    /// If they lead to several services, the healthiest one with an address gets the name. So a copied
+    /// annotation, or a load balancer that is still pending, does not take a working name away.
     fn serve(
         &self,
         settings: &ZoneSettings,
         name: &HostName,
-        granted: &[Request<'_>],
+        granted: Vec<Request<'_>>,
         problems: &mut Problems,
     ) -> Option<ServedName> {
-        let first = granted.first()?;
-        if let Some(other) = granted.iter().find(|other| other.entry != first.entry) {
-            problems.push(&first.namespace, format!(
-                "the DNS name {name} points to service {}, and not to service {}; remove it from {}",
-                first.entry, other.entry, other.source
-            ));
+        let namespace = granted.first()?.namespace.clone();
+
+        let mut requests_by_entry: BTreeMap<_, Vec<_>> = BTreeMap::new();
+        for request in granted {
+            let requests = requests_by_entry.entry(request.entry.clone());
+            requests.or_default().push(request);
         }
 
-        let entry = self.services.get(&first.entry)?;
-        let target = match target_of(entry) {
-            Some(DnsTarget::Alias(alias)) if *name == settings.apex => {
-                problems.push(&first.namespace, format!(
-                    "the DNS name {name} cannot be an alias for {alias}, because it is the zone itself; use a name below it"
-                ));
-                return None;
+        let mut usable = Vec::new();
+        let mut reasons = Vec::new();
+        for (entry_name, requests) in &requests_by_entry {
+            let Some(entry) = self.services.get(entry_name) else {
+                continue;
+            };
+            match usable_target(settings, name, entry_name, entry) {
+                Ok(target) => usable.extend(self.rate(requests, entry, target)),
+                Err(reason) => reasons.push(reason),
             }
-            Some(DnsTarget::Alias(alias)) if alias == *name => {
-                problems.push(&first.namespace, format!(
-                    "the DNS name {name} cannot be an alias for itself; set landbridge.io/dns-target to its load balancer"
-                ));
-                return None;
+        }
+
+        let Some(served) = usable.into_iter().min_by_key(|served| served.health) else {
+            for reason in reasons {
+                problems.push(&namespace, reason);
             }
-            Some(target) => target,
-            None => {
-                problems.push(&first.namespace, format!(
-                    "the DNS name {name} has no address, because service {} has none; use the type LoadBalancer, or \
-                     the annotation landbridge.io/dns-target",
-                    first.entry
-                ));
-                return None;
-            }
+            return None;
         };
 
+        let mut requests = requests_by_entry.values().flatten();
+        if let Some(other) = requests.find(|other| other.entry != served.service) {
+            problems.push(&namespace, format!(
+                "the DNS name {name} points to service {}, and not to service {}; remove it from {}",
+                served.service, other.entry, other.source
+            ));
+        }
+        Some(served)
+    }
+
+    /// Rates how well the service `entry` would serve a name. All `requests` lead to that service.
+    fn rate(
+        &self,
+        requests: &[Request<'_>],
+        entry: &LocalService,
+        target: DnsTarget,
+    ) -> Option<ServedName> {
+        let first = requests.first()?;
+
         let backends = match first.routes {
-            Some(_) => backends_of(granted, &first.entry),
+            Some(_) => backends_of(requests),
             None => vec![Some(&first.entry)],
         };
         let healths: BTreeSet<_> = backends
@@ -289,7 +305,7 @@ impl LocalCluster<'_> {
             return Some(served);
         }
 
-        if !granted.iter().any(|request| request.has_any_route) {
+        if !requests.iter().any(|request| request.has_any_route) {
             served.health = NameHealth::Down;
         } else if served.health == NameHealth::Serving {
             served.health = health_of_routes(&healths);
@@ -380,15 +396,11 @@ impl Request<'_> {
     }
 }
 
-/// Returns the distinct services to which the routes behind the Gateway `entry` lead. `None` stands for an
+/// Returns the distinct services to which the routes behind a Gateway lead. `None` stands for an
 /// invalid reference, whose requests fail.
-fn backends_of<'a>(
-    requests: &[Request<'a>],
-    entry: &NamespacedName,
-) -> Vec<Option<&'a NamespacedName>> {
+fn backends_of<'a>(requests: &[Request<'a>]) -> Vec<Option<&'a NamespacedName>> {
     let routes = requests
         .iter()
-        .filter(|request| request.entry == *entry)
         .flat_map(|request| request.routes.iter().flatten().copied());
     let services: BTreeSet<_> = routes
         .flat_map(|route| &route.rules)
@@ -406,6 +418,28 @@ fn health_of_routes(healths: &BTreeSet<NameHealth>) -> NameHealth {
         NameHealth::Degraded
     } else {
         best
+    }
+}
+
+/// Returns what `name` would point to at a service, or the reason why it cannot point there.
+fn usable_target(
+    settings: &ZoneSettings,
+    name: &HostName,
+    service_name: &NamespacedName,
+    service: &LocalService,
+) -> Result<DnsTarget, String> {
+    match target_of(service) {
+        Some(DnsTarget::Alias(alias)) if *name == settings.apex => Err(format!(
+            "the DNS name {name} cannot be an alias for {alias}, because it is the zone itself; use a name below it"
+        )),
+        Some(DnsTarget::Alias(alias)) if alias == *name => Err(format!(
+            "the DNS name {name} cannot be an alias for itself; set landbridge.io/dns-target to its load balancer"
+        )),
+        Some(target) => Ok(target),
+        None => Err(format!(
+            "the DNS name {name} has no address, because service {service_name} has none; use the type \
+             LoadBalancer, or the annotation landbridge.io/dns-target"
+        )),
     }
 }
 

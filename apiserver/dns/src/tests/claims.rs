@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use landbridge_kvstore_schema::{
-    BackendPort, Gateway, Listener, ListenerProtocol, LocalBackend, LocalService, NameHealth,
-    NamespacedName, ObjectName, Route, RouteBackend, RouteParent, RouteRule, ServiceDns,
+    BackendPort, DnsTarget, Gateway, Listener, ListenerProtocol, LocalBackend, LocalService,
+    NameHealth, NamespacedName, ObjectName, Route, RouteBackend, RouteParent, RouteRule,
+    ServiceDns,
 };
 
 use super::parse;
@@ -148,6 +149,44 @@ fn no_kind_of_object_takes_the_name_of_another_namespace() {
         attempt(&mut cluster);
 
         assert!(cluster.claims().record.names.is_empty(), "{index}");
+    }
+}
+
+#[test]
+fn a_second_service_that_cannot_serve_does_not_take_a_working_name() {
+    let faults: [fn(&mut LocalService); 3] = [
+        |service| service.external.addresses.clear(),
+        |service| service.backends.clear(),
+        |service| {
+            service.external.dns.as_mut().unwrap().target = Some(DnsTarget::Alias(parse(NAME)));
+        },
+    ];
+    let working_entries: [fn(&mut Cluster); 2] = [
+        |cluster| _ = cluster.named_service("shop/site", NAME, &["a1"]),
+        |cluster| {
+            cluster.gateway("infra", "http", "");
+            cluster.route("shop", &[]);
+        },
+    ];
+
+    for add_working_entry in working_entries {
+        for (index, add_fault) in faults.iter().enumerate() {
+            // This name comes first in the alphabet.
+            let mut cluster = Cluster::default();
+            add_fault(cluster.named_service("shop/api", NAME, &["a1"]));
+            add_working_entry(&mut cluster);
+
+            let claims = cluster.claims();
+            let problems = claims.problems.summary();
+
+            let health = claims.record.names.get(NAME).map(|served| served.health);
+            assert_eq!(health, Some(NameHealth::Serving), "{index}");
+            assert_eq!(problems.len(), 1, "{problems:?}");
+            assert!(
+                problems[0].ends_with("remove it from Service shop/api"),
+                "{problems:?}"
+            );
+        }
     }
 }
 
