@@ -157,12 +157,21 @@ pub(crate) fn select(
             Standing::Healthy
         };
 
+        // A drained cluster gets clients only if the others are no better. The order and the weights
+        // then apply as before the drains.
+        let usable_share = if drain_share == 0 {
+            Ramp::ALL
+        } else {
+            drain_share
+        };
+
         candidates.push(Candidate {
             standing: by_health.max(by_condition).max(by_operator),
             share: 0,
-            rank,
+            // A worse standing hides a weight of 0.
+            rank: if weight == Some(0) { usize::MAX } else { rank },
             weight: weight.unwrap_or(1).max(1),
-            capacity: (served.capacity.min(Ramp::ALL) * drain_share / Ramp::ALL).max(1),
+            capacity: (served.capacity.min(Ramp::ALL) * usable_share / Ramp::ALL).max(1),
             cluster,
             served,
         });

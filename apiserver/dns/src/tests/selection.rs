@@ -140,6 +140,11 @@ fn health_drains_weights_and_the_order_decide_the_shares() {
         ("weight a=0 b=1, stale b c", "b 1000"),
         ("degraded a, forwarding b", "c 1000"),
         ("degraded a, down b c", "a 1000"),
+        // The settings also apply among clusters that are equally bad.
+        ("drain a b c, order b a", "b 1000"),
+        ("drain a b c, weight a=0 b=100", "b 1000"),
+        ("drain a b c, weight a=10 b=90", "a 100, b 900"),
+        ("degraded a b c, weight a=0 b=100", "b 1000"),
         // A cluster that is cut off answers with itself, whatever the settings say.
         ("cut b c, order b", "a 1000"),
         ("cut b c, weight a=0 b=1", "a 1000"),
