@@ -62,6 +62,16 @@ impl LocalCluster<'_> {
         let mut refusals = Vec::new();
 
         for (name, requests) in self.requests(settings, &mut claims.problems) {
+            if settings.name_server(name.as_str()).is_some() {
+                for request in requests {
+                    claims.problems.push(&request.namespace, format!(
+                        "{} does not get the DNS name {name}, which belongs to a name server; use another name",
+                        request.source
+                    ));
+                }
+                continue;
+            }
+
             // Only the owner's requests count, so that no other tenant can change the addresses or the health.
             let owner = settings.owner_of(name.as_str());
             let (granted, refused): (Vec<_>, Vec<_>) = requests.into_iter().partition(|request| {

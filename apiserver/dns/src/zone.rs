@@ -1,6 +1,7 @@
 //! The content of the zone at one moment, and the search for a name in it.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::iter;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -107,6 +108,7 @@ impl Zone {
             .collect();
 
         add_outages(&names, &mut problems);
+        add_alias_loops(&names, &mut problems);
         Self {
             problems: problems.summary(),
             settings,
@@ -156,6 +158,33 @@ fn add_outages(names: &BTreeMap<HostName, Vec<Candidate>>, problems: &mut Proble
         {
             let text = format!(
                 "no cluster is healthy for the DNS name {name}, so it points to all of them"
+            );
+            problems.push(&first.served.namespace, text);
+        }
+    }
+}
+
+/// Reports the names that lead back to themselves through other names of the zone.
+fn add_alias_loops(names: &BTreeMap<HostName, Vec<Candidate>>, problems: &mut Problems) {
+    /// Bounds the work for each name. Resolvers give up after about as many aliases.
+    const MAX_LOOP_LEN: usize = 16;
+
+    let alias_of = |name: &&HostName| {
+        let candidates = names.get(*name)?.iter();
+        let mut used = candidates.filter(|candidate| candidate.share > 0);
+        used.find_map(|candidate| match &candidate.served.target {
+            DnsTarget::Alias(alias) => Some(alias),
+            DnsTarget::Addresses(_) => None,
+        })
+    };
+
+    for (name, candidates) in names {
+        let mut aliases = iter::successors(alias_of(&name), alias_of).take(MAX_LOOP_LEN);
+        if let Some(first) = candidates.first()
+            && aliases.any(|alias| alias == name)
+        {
+            let text = format!(
+                "the aliases of the DNS name {name} lead back to it; set landbridge.io/dns-target to a load balancer"
             );
             problems.push(&first.served.namespace, text);
         }

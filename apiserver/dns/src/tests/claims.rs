@@ -195,6 +195,7 @@ fn a_name_that_is_not_answered_has_a_reason() {
     let mut cluster = Cluster::default();
     cluster.named_service("evil/web", NAME, &["a1"]);
     cluster.named_service("shop/far", "www.example.org", &["a1"]);
+    cluster.named_service("shop/ns", "ns.infra.mesh.example", &["a1"]);
     cluster
         .named_service("shop/web", "x.shop.mesh.example", &["a1"])
         .external
@@ -208,6 +209,7 @@ fn a_name_that_is_not_answered_has_a_reason() {
         "is not in the zone",
         "give it to namespace evil in cluster a",
         "has no address",
+        "belongs to a name server",
     ];
     assert_eq!(problems.len(), expected.len(), "{problems:?}");
     for expected in expected {

@@ -217,3 +217,29 @@ fn a_standby_cluster_is_not_used_for_the_only_ipv6_address() {
         assert_eq!(!is_empty, is_used, "{changes}");
     }
 }
+
+#[test]
+fn a_loop_of_aliases_is_reported() {
+    let problems_with = |last_target: &str| {
+        let mut claims = Claims::default();
+        let names = &mut claims.record.names;
+        names.insert(
+            parse("x.shop.mesh.example"),
+            served_at("y.shop.mesh.example"),
+        );
+        names.insert(parse("y.shop.mesh.example"), served_at(last_target));
+
+        let view = MeshView {
+            cluster: &parse("a"),
+            services: &BTreeMap::new(),
+            peers: BTreeMap::new(),
+            names_of_peers: BTreeMap::new(),
+            traffic: &TrafficRecords::default(),
+            now_millis: 0,
+        };
+        Zone::new(settings(), claims, &view).problems.join("; ")
+    };
+
+    assert_eq!(problems_with("lb.example.org"), "");
+    assert!(problems_with("x.shop.mesh.example").contains("x.shop.mesh.example lead back to it"));
+}
