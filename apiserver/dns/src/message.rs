@@ -212,7 +212,7 @@ impl Reply<'_> {
 
         // ANY gets only one type, so that it is useless for amplification (RFC 8482).
         let is_ipv4 = match question.qtype() {
-            Rtype::SOA if is_apex => return builder.push((owner, ttl, self.soa())),
+            Rtype::SOA | Rtype::ANY if is_apex => return builder.push((owner, ttl, self.soa())),
             Rtype::NS if is_apex => {
                 let mut servers = settings.name_servers.iter();
                 return servers.try_for_each(|server| {

@@ -167,3 +167,11 @@ fn settings_that_cannot_work_are_named() {
         assert!(error.contains(expected), "{error}");
     }
 }
+
+#[test]
+fn a_query_for_any_type_finds_a_record_at_the_apex() {
+    let answer = |record_type| summary(&respond(&query("mesh.example", record_type, 0)));
+
+    assert_ne!(answer(Rtype::ANY), "NOERROR");
+    assert_eq!(answer(Rtype::ANY), answer(Rtype::SOA));
+}
