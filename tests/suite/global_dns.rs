@@ -159,7 +159,9 @@ fn the_answers_follow_the_order_drains_and_health() {
 }
 
 mod full {
+    use std::io::{BufRead as _, BufReader};
     use std::net::UdpSocket;
+    use std::process::Stdio;
     use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
     use landbridge_demo::global_dns::{
@@ -249,6 +251,25 @@ mod full {
                 time_to_recover(&visits, start)
             );
         }
+    }
+
+    #[test]
+    fn a_drain_fails_if_it_is_cancelled_while_the_answers_expire() {
+        let Some(scene) = Scene::start_with_zone("cancel", &[]) else {
+            return;
+        };
+        scene.apply_at_both("site.yaml", site);
+        scene.expect_answers(&NAME_SERVERS, &SITE_ADDRESSES);
+
+        let arguments = ["drain", "b", "--wait", "--force"];
+        let mut command = scene.mesh.clusterctl(&arguments).unwrap();
+        let mut drain = command.stdout(Stdio::piped()).spawn().unwrap();
+
+        let mut lines = BufReader::new(drain.stdout.take().unwrap()).lines();
+        assert!(lines.any(|line| line.unwrap().contains("for resolvers to drop")));
+        scene.assert_exit("undrain b", 0, "");
+
+        assert_eq!(drain.wait().unwrap().code(), Some(1));
     }
 
     #[test]

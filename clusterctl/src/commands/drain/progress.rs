@@ -145,6 +145,15 @@ impl Wait {
             outcome.exit_code = worse_exit_code(outcome.exit_code, exit_code);
             return Ok(outcome);
         }
+
+        // Another user may have cancelled the drain while the DNS answers expired.
+        if requires_confirmation {
+            let state = watched.poll_until(&mut member, SHORT_WAIT, |_| true).await;
+            if watched.drain_or_report(state).is_none() {
+                return Ok(WaitOutcome::LOST);
+            }
+        }
+
         if !effect.open.is_empty() {
             say(
                 output,
