@@ -314,6 +314,7 @@ mod full {
             text.contains("external clients of http://172.30.1.220/: no call failed"),
             "{text}"
         );
+        assert!(text.contains("could still reach every cluster"), "{text}");
     }
 
     #[test]

@@ -269,6 +269,10 @@ impl Report {
                 "external clients of {}: {outcome}",
                 escaped(&external.target)
             ));
+            lines.push(
+                "external clients could still reach every cluster; to see them leave one, drain it"
+                    .to_owned(),
+            );
         }
         lines
     }
