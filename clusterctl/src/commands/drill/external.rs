@@ -67,13 +67,18 @@ impl FromStr for ExternalTarget {
             ADVICE
         );
 
+        // `port_u16` also returns `None` for a port that is out of range.
+        let has_port = authority.as_str() != authority.host();
+        let port = if is_http && !has_port {
+            80
+        } else {
+            authority.port_u16().context(ADVICE)?
+        };
+
         let path = uri.path_and_query().cloned();
         Ok(Self {
             text: text.to_owned(),
-            port: authority
-                .port_u16()
-                .or(is_http.then_some(80))
-                .context(ADVICE)?,
+            port,
             path: is_http.then(|| path.unwrap_or_else(|| PathAndQuery::from_static("/"))),
             authority,
         })
@@ -235,7 +240,9 @@ mod tests {
             ("http://www.example", Some((80, Some("/")))),
             ("http://[2001:db8::1]:8080/a?b", Some((8080, Some("/a?b")))),
             ("www.example:443", Some((443, None))),
+            ("http://[2001:db8::1]/", Some((80, Some("/")))),
             ("www.example", None),
+            ("http://www.example:99999/", None),
             ("https://www.example/", None),
             ("http://user:password@www.example/", None),
         ];
