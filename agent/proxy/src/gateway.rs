@@ -31,7 +31,7 @@ use crate::connection::Connection;
 use crate::events::printable_reason;
 use crate::mtls::HANDSHAKE_TIMEOUT;
 use crate::protocols::http::{self, Destination};
-use crate::protocols::{FIRST_REQUEST_TIMEOUT, Side, tls, tunnel};
+use crate::protocols::{Side, tls, tunnel};
 use crate::quota::{Priority, TlsMemory};
 use crate::routes::{GatewayPort, LocalGateway, Routes, draw_backend};
 use crate::sync::when_woken;
@@ -149,7 +149,7 @@ async fn serve_listener(
 
     match plan.forwarding {
         Forwarding::Requests => {
-            timeout(FIRST_REQUEST_TIMEOUT, client.read_first(|_| true)).await??;
+            timeout(port.idle_timeout(), client.read_first(|_| true)).await??;
             http::serve(Arc::clone(connection), client, Destination::Gateway(port)).await
         }
         Forwarding::Connection {

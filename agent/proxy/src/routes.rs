@@ -83,6 +83,14 @@ impl GatewayPort {
         }
     }
 
+    /// Returns how long an HTTP connection may stay without a request.
+    pub(crate) fn idle_timeout(&self) -> Duration {
+        const DEFAULT: Duration = Duration::from_mins(1);
+
+        let seconds = self.record.frontend.idle_timeout_seconds;
+        seconds.map_or(DEFAULT, |seconds| Duration::from_secs(seconds.get().into()))
+    }
+
     /// Completes with an error when no data has moved for the Gateway's stream timeout, although
     /// `is_open` says that a request or tunnel is open.
     pub(crate) async fn stalled(&self, is_open: impl Fn() -> bool) -> std::io::Error {

@@ -318,14 +318,26 @@ impl Session {
         };
         shut_down(served.as_mut());
 
+        if !is_idle {
+            return served.await.map_err(io::Error::other);
+        }
+
         // Limit the shutdown time of an idle connection, so that incomplete request headers
         // cannot keep it open.
-        let ended = if is_idle {
-            timeout(FIRST_REQUEST_TIMEOUT, served).await?
-        } else {
-            served.await
+        let Forwarding::Gateway(port) = &self.forwarding else {
+            let ended = timeout(FIRST_REQUEST_TIMEOUT, served).await?;
+            return ended.map_err(io::Error::other);
         };
-        ended.map_err(io::Error::other)
+
+        // A Gateway's timeout may be short, so let a request finish that has crossed the shutdown.
+        let grace_period = port.idle_timeout().min(FIRST_REQUEST_TIMEOUT);
+        loop {
+            match timeout(grace_period, &mut served).await {
+                Ok(ended) => return ended.map_err(io::Error::other),
+                Err(_) if self.has_open_requests() => {}
+                Err(elapsed) => return Err(elapsed.into()),
+            }
+        }
     }
 
     /// Handles one HTTP request. The returned future is boxed, because hyper and Tokio move it
@@ -428,14 +440,9 @@ impl Session {
     /// that, the client and the server decide when to close it, as they do without the proxy.
     async fn idle(self: &Arc<Self>) {
         if let Forwarding::Gateway(port) = &self.forwarding {
-            let seconds = port.record.frontend.idle_timeout_seconds;
-            let timeout = seconds.map_or(FIRST_REQUEST_TIMEOUT, |seconds| {
-                Duration::from_secs(seconds.get().into())
-            });
-
             let is_active =
                 || self.has_new_requests.swap(false, Relaxed) || self.has_open_requests();
-            return quiet_for(timeout, is_active).await;
+            return quiet_for(port.idle_timeout(), is_active).await;
         }
 
         loop {

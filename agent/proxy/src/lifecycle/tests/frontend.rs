@@ -170,6 +170,27 @@ async fn the_proxy_protocol_is_required_from_trusted_proxies_and_ignored_from_ot
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_idle_timeout_also_applies_before_a_complete_request() {
+    let http2_preface = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+    for timeout in [4, 600] {
+        for first_bytes in ["", "GET / HT", http2_preface] {
+            let node = web_gateway(json!({"idleTimeoutSeconds": timeout}));
+            let mut client = connect(&node, PROXY);
+            let start = Instant::now();
+            client.send(first_bytes).await;
+
+            client.is_reset().await;
+            let seconds = start.elapsed().as_secs();
+            assert!(
+                (timeout..=timeout * 5 / 2).contains(&seconds),
+                "{first_bytes:?}: {seconds} s"
+            );
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_idle_connection_is_closed_and_a_stalled_one_is_reset() {
     let settings = json!({"idleTimeoutSeconds": 600, "streamTimeoutSeconds": 20});
     let upgrade = "GET /|Connection: Upgrade|Upgrade: websocket";
