@@ -22,8 +22,14 @@ use crate::rules::Access;
 /// could make a later proxy strip a header that the policy requires.
 const CONNECTION_OPTIONS: [&str; 4] = ["close", "keep-alive", "te", "upgrade"];
 /// Headers that are forwarded even if `Connection` lists them as hop-by-hop, because they determine
-/// the request's host and body length.
-const ESSENTIAL_HEADERS: [&str; 3] = ["host", "content-length", "transfer-encoding"];
+/// the request's host and body length, or name the client behind a trusted proxy.
+const ESSENTIAL_HEADERS: [&str; 5] = [
+    "host",
+    "content-length",
+    "transfer-encoding",
+    "x-forwarded-for",
+    "x-forwarded-proto",
+];
 
 /// The parts of a request that policies and routes look at.
 #[derive(Clone, Debug)]

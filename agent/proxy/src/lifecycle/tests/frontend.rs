@@ -58,6 +58,13 @@ async fn only_the_entries_of_trusted_proxies_name_the_client() {
         (2, PROXY, "6.6.6.6", PROXY, "https"),
         (1, PROXY, "6.6.6.6, unknown", PROXY, "https"),
         (1, STRANGER, "6.6.6.6", STRANGER, "http"),
+        (
+            1,
+            PROXY,
+            "1.1.1.1|connection: x-forwarded-for, x-forwarded-proto",
+            "1.1.1.1",
+            "https",
+        ),
     ];
 
     for (hops, sender, list, client, scheme) in cases {
