@@ -177,9 +177,9 @@ fn delay_loss_and_duplicates_have_the_configured_size() {
     )
     .unwrap();
     let summary = near.ping(far[0], 20, Duration::from_millis(10)).unwrap();
-    // Ping ends after the last reply, and may miss its duplicate.
+    // Ping ends soon after its last request, and may miss the reply to it or the duplicate.
     assert!(
-        summary.received == 20 && (19..=20).contains(&summary.duplicates),
+        (19..=20).contains(&summary.received) && (19..=20).contains(&summary.duplicates),
         "{summary:?}"
     );
 }
