@@ -77,8 +77,8 @@ ipam:
   operator:
     # IPv4 pod CIDRs. Nodes without a pod CIDR are allocated a subnet of the first entry.
     clusterPoolIPv4PodCIDRList: []
-    # IPv6 pod CIDRs, used in the same way. If both lists are empty, the pod CIDRs are those of
-    # kube-controller-manager, which `helm template` cannot look up.
+    # IPv6 pod CIDRs. If both lists are empty, the chart reads the flag `--cluster-cidr` of
+    # kube-controller-manager. `helm template` cannot read that flag.
     clusterPoolIPv6PodCIDRList: []
 ipv4:
   # Whether pods get IPv4 addresses. By default, they do if there is an IPv4 pod CIDR

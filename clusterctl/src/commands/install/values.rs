@@ -47,8 +47,8 @@ const WITHOUT_EFFECT: &str = include_str!("../../../../deploy/chart/without-effe
 /// usual `condition` of a dependency.
 const PARENT_CHART_VALUES: [&str; 2] = ["global", "enabled"];
 
-/// The settings with which Cilium's `values.yaml` asks for the default behaviour, each as a path and
-/// JSON. They select the default of this chart.
+/// Values that mean "use the default" in Cilium's `values.yaml`, such as an empty `routingMode`. Each
+/// entry has the dotted path and the value as JSON. This chart applies its own default for them.
 const PLACEHOLDERS: [(&str, &str); 7] = [
     ("agent", "true"),
     // Only Cilium's agent mounts the cgroups there.

@@ -403,8 +403,8 @@ const SETTINGS: [SettingRule; 53] = [
     },
 ];
 
-/// Cilium's settings that differ from Landbridge unless they have their default, each with that
-/// default and the consequence.
+/// Cilium settings that are reported only if the user has changed them. Each entry has the key,
+/// Cilium's default value, and what happens under Landbridge.
 const CHANGED_DEFAULTS: [(&str, &str, &str); 3] = [
     (
         "agent-not-ready-taint-key",
@@ -749,7 +749,7 @@ impl CiliumCluster {
     }
 
     /// Reports a CNI configuration that the user has written, which may name further plugins. Behind
-    /// another CNI, such a file is the usual way to add Cilium, and Landbridge adds itself.
+    /// another CNI, a custom configuration only adds Cilium to the chain, so Landbridge does not need it.
     fn custom_cni_finding(&self) -> Option<Finding> {
         let is_custom = self.setting("custom-cni-conf") == Some("true")
             || self.setting("read-cni-conf").is_some();
